@@ -4,14 +4,16 @@
 //! of them: one and a half megabytes in each shim, and there is one shim per pod. Kubernetes' own programs are linked
 //! at a fixed address as well. Heap, stack and libraries are still randomised.
 //!
-//! Functions with identical instructions are folded into one, so every agent and shim maps less code. Only `rust-lld`
-//! does this, which is rustc's linker on x86-64.
+//! Functions with identical instructions are folded into one, so every agent and shim maps less code. `rust-lld` does
+//! this, which is the linker of rustup's toolchains on x86-64. The Rust packages of distributions use GNU ld, which cannot.
 //!
 //! The commit is stamped into this crate alone, so that a commit recompiles no other.
 //!
 //! The script first checks for libseccomp: the linker would miss it only after minutes.
 
-use std::{env, path::Path, process::Command};
+use std::{env, fs, path::Path, process::Command};
+
+const FOLD_FUNCTIONS: &str = "-Wl,--icf=all";
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
@@ -23,8 +25,8 @@ fn main() {
     }
     println!("cargo:rustc-link-arg-bins=-no-pie");
     let target = env::var("TARGET").unwrap_or_default();
-    if target == "x86_64-unknown-linux-gnu" {
-        println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
+    if target == "x86_64-unknown-linux-gnu" && linker_accepts(FOLD_FUNCTIONS, &target) {
+        println!("cargo:rustc-link-arg-bins={FOLD_FUNCTIONS}");
     }
     // When cross-compiling, only the linker knows where the libraries are.
     let is_at_home = env::var("HOST").is_ok_and(|host| host == target) && env::var_os("LIBSECCOMP_LIB_PATH").is_none();
@@ -53,6 +55,20 @@ fn commit() -> Option<String> {
     })?;
     Some(commit.chars().filter(char::is_ascii_alphanumeric).take(8).collect())
         .filter(|commit: &String| !commit.is_empty())
+}
+
+/// Whether an empty program can be linked with this argument, by the compiler and the linker that the binary gets.
+fn linker_accepts(argument: &str, target: &str) -> bool {
+    let directory = env::var_os("OUT_DIR").unwrap_or_default();
+    let source = Path::new(&directory).join("empty.rs");
+    let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
+
+    let mut rustc = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
+    rustc.arg(&source).args(["--target", target, "--out-dir"]).arg(&directory);
+    rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
+    rustc.args(flags.split('\x1f').filter(|flag| !flag.is_empty())).arg(format!("-Clink-arg={argument}"));
+
+    fs::write(&source, "fn main() {}").and_then(|()| rustc.output()).is_ok_and(|linked| linked.status.success())
 }
 
 /// Whether a program can be linked with libseccomp. A C compiler is there: this build script was linked with one.
