@@ -1,20 +1,24 @@
 # Publishes the files that .ci/release makes, for a tag such as v0.4.0.
 # The secret COPEPOD_SIGNING_KEY holds a minisign secret key without a password (`minisign -G -W`).
+# A run that is started by hand, as in a fork, needs no key. It only builds, and keeps the unsigned files as an artifact.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
   test:
+    if: github.event_name == 'push'
     uses: ./.github/workflows/test.yaml
+    with:
+      linux-only: true
 
   build:
-    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -29,14 +33,25 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
       # The checkout belongs to the runner's user, and the job runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: umask 077 && printenv KEY > /root/minisign.key
+      - name: Prepare to sign
+        if: github.event_name == 'push'
+        run: |
+          [ -n "$KEY" ] || { echo "::error::the secret COPEPOD_SIGNING_KEY is not set"; exit 1; }
+          umask 077
+          printenv KEY > /root/minisign.key
+          {
+            echo "COPEPOD_SIGNING_KEY=/root/minisign.key"
+            echo "COPEPOD_TAG=$GITHUB_REF_NAME"
+            echo "COPEPOD_RELEASE_URL=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+          } >> "$GITHUB_ENV"
         env:
           KEY: ${{ secrets.COPEPOD_SIGNING_KEY }}
-      - run: .ci/release
-        env:
-          COPEPOD_TAG: ${{ github.ref_name }}
-          COPEPOD_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
-          COPEPOD_SIGNING_KEY: /root/minisign.key
+      - name: Build
+        run: |
+          .ci/release || {
+            [ $? = 3 ] || exit 1
+            echo "::warning::a client for macOS or Windows did not build, and is missing from the release"
+          }
       - uses: actions/upload-artifact@v4
         with:
           name: release
@@ -44,7 +59,8 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: build
+    if: github.event_name == 'push'
+    needs: [test, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

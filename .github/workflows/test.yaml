@@ -6,6 +6,10 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      linux-only:
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -39,6 +43,7 @@ jobs:
           COPEPOD_CHECK_ALL: "1"
 
   client:
+    if: ${{ !inputs.linux-only }}
     strategy:
       fail-fast: false
       matrix:
