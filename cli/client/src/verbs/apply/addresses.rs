@@ -207,8 +207,13 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             }
             Some(address) if manifest.kind.name == "Service" => print_ports(address, spec, &mut printed)?,
             Some(address) => {
-                for host in list(&spec["rules"]).iter().map(|rule| text(&rule["host"])) {
-                    println!("{} is at https://{host}", manifest.name);
+                for rule in list(&spec["rules"]) {
+                    let host = text(&rule["host"]);
+                    for path in list(&rule["http"]["paths"]).iter().map(|path| text(&path["path"])) {
+                        // A pattern is shown by its literal start.
+                        let path = path.split('(').next().unwrap_or_default().trim_end_matches('/');
+                        println!("{} is at https://{host}{path}", manifest.name);
+                    }
                     printed.sites.extend(address.parse().ok().map(|address| (address, host.to_owned())));
                 }
             }
