@@ -230,7 +230,9 @@ async fn warn_of_unreverted_files(client: &Client, target: &Release) {
         && !paths.is_empty()
     {
         let paths = plain(&abridged(paths, 10));
-        eprintln!("warning: this rollback cannot revert {paths}; to revert them, apply the earlier commit instead");
+        eprintln!(
+            "warning: this rollback cannot revert {paths}; for a complete revert, apply the earlier commit instead"
+        );
     }
 }
 

@@ -90,22 +90,25 @@ pub(super) fn refuse_served_redirects(project: &Project) -> Checked {
 
 /// Lets the services of one host share its certificate. Let's Encrypt issues only five identical ones in a week.
 pub(super) fn share_certificates(project: &mut Project) {
-    // The oldest Ingress with the most names keeps its Secret.
+    // The oldest Ingress comes first, and then the one with the most names.
     let mut order = Vec::new();
     for (key, made) in project.objects.iter().filter(|(_, made)| made.object["kind"] == "Ingress") {
         let created = project.live("Ingress", &key.1).map(|live| text_at(live, "metadata.creationTimestamp"));
         let n_hosts = list(&made.object["spec"]["tls"][0]["hosts"]).len();
-        order.push((Reverse(n_hosts), created.is_none(), created, key.clone()));
+        order.push((created.is_none(), created, Reverse(n_hosts), key.clone()));
     }
     order.sort();
 
     let mut certificates: Vec<(Vec<Value>, String)> = Vec::new();
     for (.., key) in order {
+        // A site would lose its trusted certificate until the other Secret has one for its names.
+        let keeps_own = project.live("Ingress", &key.1).is_some_and(|it| it["spec"]["tls"][0]["secretName"].is_null());
+
         let entries = project.objects.get_mut(&key).and_then(|made| made.object["spec"]["tls"].as_array_mut());
         for tls in entries.into_iter().flatten() {
             let hosts = list(&tls["hosts"]).to_vec();
-            if let Some((_, secret)) = certificates.iter().find(|(known, _)| hosts.iter().all(|it| known.contains(it)))
-            {
+            let shared = certificates.iter().find(|(known, _)| hosts.iter().all(|host| known.contains(host)));
+            if let Some((_, secret)) = shared.filter(|_| !keeps_own || tls["secretName"].is_string()) {
                 tls["secretName"] = json!(secret);
             } else {
                 let secret = tls["secretName"].as_str().map_or_else(|| format!("{}-tls", key.1), str::to_owned);

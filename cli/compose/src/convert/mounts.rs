@@ -140,9 +140,10 @@ fn target(at: &YamlNode, path: &str) -> Checked<Value> {
 fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: ServiceMount) -> Checked {
     let at = mount.at;
     if let Some(option) = &mount.unknown_option {
-        let access = if mount.is_writable() { "writable" } else { "read-only" };
-        project
-            .warn(at, format!("the unknown mount option {option:?} is ignored, as in Docker; the mount is {access}"));
+        project.warn(
+            at,
+            format!("the unknown mount option {option:?} is ignored, as in Docker; to forbid writes, use ro"),
+        );
     }
 
     let source = match mount.kind {

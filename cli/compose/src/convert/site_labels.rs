@@ -33,10 +33,14 @@ const ACCESS_NAMES: [&str; 7] = [
 ];
 
 /// The words in Docker labels of Traefik and Caddy that set up an access rule or a rate limit, or import one.
-const PROXY_RULES: [&str; 14] = [
+const PROXY_RULES: [&str; 20] = [
+    "abort",
     "auth",
+    "authorize",
     "basic_auth",
     "basicauth",
+    "client_ip",
+    "clientip",
     "digestauth",
     "forward_auth",
     "forwardauth",
@@ -45,8 +49,10 @@ const PROXY_RULES: [&str; 14] = [
     "ipallowlist",
     "ipwhitelist",
     "options",
+    "plugin",
     "rate_limit",
     "ratelimit",
+    "remote_ip",
     "whitelist",
 ];
 
@@ -157,6 +163,9 @@ impl<'a> SiteLabels<'a> {
         }
 
         let advice = format!("use the gateway's labels, such as {PREFIX}auth-type, and remove this one");
+        let value_in_lower_case = value.to_ascii_lowercase();
+        let matchers = value_in_lower_case.split([' ', '(', '!', '&', '|']);
+        words.extend(matchers.filter(|word| word.ends_with("ip")));
         if words.iter().any(|word| PROXY_RULES.contains(word)) {
             return Err(at.message(format!("the gateway cannot enforce another proxy's access rule; {advice}")));
         }

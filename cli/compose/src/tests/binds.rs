@@ -182,7 +182,7 @@ fn a_service_of_an_earlier_version_keeps_running_until_its_files_change() {
 fn an_unknown_option_is_ignored_with_a_warning() {
     let project = apply(&[], "./a:/a:roz", "a/b=new");
     assert_eq!(kinds(&project), "writable");
-    assert!(project.warnings[0].to_string().ends_with("\"roz\" is ignored, as in Docker; the mount is writable"));
+    assert!(project.warnings[0].to_string().contains("the unknown mount option \"roz\" is ignored"));
 }
 
 #[test]

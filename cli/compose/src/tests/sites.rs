@@ -129,6 +129,8 @@ fn a_guard_that_would_not_be_enforced_is_refused() {
         ("SITE, label_file: more", "== more\ncaddy.basic_auth.ann=x", "another proxy's access rule"),
         ("SITE, labels: {traefik.frontend.auth.basic.users: x}", "", "another proxy's access rule"),
         ("SITE, labels: {traefik.http.routers.r.tls.options: mtls@file}", "", "another proxy's access rule"),
+        ("SITE, labels: {traefik.http.middlewares.m.plugin.oidc.url: x}", "", "another proxy's access rule"),
+        ("SITE, labels: {traefik.http.routers.r.rule: 'ClientIP(`192.0.2.1`)'}", "", "another proxy's access rule"),
         ("SITE, labels: {caddy.import: login}", "", "another proxy's access rule"),
         ("SITE, labels: {traefik.http.routers.r.middlewares: sso@docker}", "", "cannot run sso@docker"),
         ("SITE, labels: {coolify.traefik.middlewares: sso@file}", "", "cannot run sso@file"),
@@ -174,6 +176,9 @@ fn the_services_of_one_host_share_its_certificate() {
     let mut live = applied(&site(SITE, ""));
     live.iter_mut().for_each(|object| object["metadata"]["creationTimestamp"] = json!("2030-01-01T00:00:00Z"));
     assert_eq!(secrets(&site_in(&live, SITE, api)), [json!("web-tls"), Value::Null]);
+
+    let wider = "  api: {image: api, x-copepod: {host: [a.test/api, b.test], port: 80}}";
+    assert_eq!(secrets(&site_in(&live, SITE, wider)), [Value::Null, Value::Null]);
 
     let other = "  api: {image: api, x-copepod: {host: b.test, port: 80}}";
     assert_eq!(secrets(&site(SITE, other)), [Value::Null, Value::Null]);

@@ -63,7 +63,7 @@ impl Receiver<'_> {
     /// Removes a file and, as Git does, the directories that become empty.
     fn remove_released(&self, path: &str, versions: &[FileVersion]) -> io::Result<()> {
         let FileReply::Found { digest, .. } = self.inspect(path.as_bytes())? else { return Ok(()) };
-        let Some(place) = self.locate(path.as_bytes())?.filter(|_| versions.contains(&digest.into())) else {
+        let Some(place) = self.locate(path.as_bytes())?.filter(|_| is_released(digest, versions)) else {
             return Ok(());
         };
         match fs::remove_file(place.path()) {
@@ -84,7 +84,7 @@ impl Receiver<'_> {
         let Some(content) = &file.content else { return Ok(()) };
         let (replaces, mode) = match self.inspect(file.path.as_bytes())? {
             FileReply::Absent => (None, file.mode),
-            FileReply::Found { digest, mode } if versions.contains(&digest.into()) => {
+            FileReply::Found { digest, mode } if is_released(digest, versions) => {
                 // An entrypoint may have restricted the mode, and Git records only whether a file is executable.
                 let has_new_mode = file.kind == SentKind::File && (mode ^ file.mode) & 0o100 != 0;
                 if !has_new_mode && file.version == digest.into() {
@@ -96,7 +96,7 @@ impl Receiver<'_> {
             _ if is_checked => {
                 let Some(place) = self.locate(file.path.as_bytes())? else { return Ok(()) };
                 let mut aside = place.path().into_os_string();
-                aside.push(format!(".replaced-{}", now().as_secs()));
+                aside.push(format!(".replaced-{}", now().as_micros()));
                 fs::rename(place.path(), aside)?;
                 (None, file.mode)
             }
@@ -111,6 +111,11 @@ impl Receiver<'_> {
         let write = FileWrite { replaces, ..live_write(&file.path, file.kind, &content.0, mode) };
         self.write(&write, &mut &content.0[..]).map(drop)
     }
+}
+
+/// A path that is now a file may once have been sent as a directory, whose content is unknown.
+fn is_released(digest: SentDigest, versions: &[FileVersion]) -> bool {
+    digest != SentDigest::of(SentKind::Directory, b"") && versions.contains(&digest.into())
 }
 
 /// Returns the request for a new entry, which gets the owner of its directory.
@@ -146,8 +151,10 @@ mod tests {
         text.split_whitespace().map(|word| word.split_once('=').unwrap())
     }
 
+    /// The text of a directory is `/`.
     fn version(text: &str) -> FileVersion {
-        SentDigest::of(SentKind::File, text.as_bytes()).into()
+        let (kind, content) = if text == "/" { (SentKind::Directory, "") } else { (SentKind::File, text) };
+        SentDigest::of(kind, content.as_bytes()).into()
     }
 
     fn update(volume: &Path, release: &str, known: &str) {
@@ -197,6 +204,7 @@ mod tests {
             ("a=mine", "", "a=v1", "a=mine"),
             ("a/b=v1", "a=v1", "a=v1 a/b=v1", "a=v1"),
             ("a=v1", "a/b=v1", "a/b=v1 a=v1", "a/b=v1"),
+            ("a/b=v1", "a/b=v1", "a/b=v1 a=/,v1", "a/b=v1"),
         ] {
             let volume = tempfile::tempdir().unwrap();
             for (path, text) in entries(before) {
