@@ -49,6 +49,10 @@ volumes: {data: {}}
 END
 runs cordon m1 m2
 runs image push web:1 --name notes:1 --images-dir images --from store
+mkdir -p home/.docker
+echo '{"auths": {"registry.test": {"auth": "YWRhOnNlY3JldA=="}}}' > home/.docker/config.json
+runs image login registry.test --from-docker
+has_said secret/login-registry.test
 runs plan -f notes
 has_said notes-data
 runs apply -f notes --wait
