@@ -125,7 +125,7 @@ fn what_is_in_the_way_on_the_network_is_named() {
         ("ip route add 10.96.4.0/22 via 198.19.79.2; check", &["FAILED", "10.96.4.0/22", "--service-cidr"]),
         (
             "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }'; check",
-            &["warning", "inet own in", "6443/tcp"],
+            &["note", "inet own in", "tcp dport 6443 accept", "tcp dport 443 accept"],
         ),
         ("check agent --server 127.0.0.1:7443", &["FAILED", "127.0.0.1:7443", "refused"]),
         ("check server --join 198.19.79.9", &["FAILED", "cannot connect to 198.19.79.9:6443"]),
