@@ -101,19 +101,27 @@ pub(super) fn share_certificates(project: &mut Project) {
 
     let mut certificates: Vec<(Vec<Value>, String)> = Vec::new();
     for (.., key) in order {
-        // A site would lose its trusted certificate until the other Secret has one for its names.
-        let keeps_own = project.live("Ingress", &key.1).is_some_and(|it| it["spec"]["tls"][0]["secretName"].is_null());
-
+        let running = project.live("Ingress", &key.1).map(|live| list(&live["spec"]["tls"])).unwrap_or_default();
         let entries = project.objects.get_mut(&key).and_then(|made| made.object["spec"]["tls"].as_array_mut());
-        for tls in entries.into_iter().flatten() {
+
+        for (index, tls) in entries.into_iter().flatten().enumerate() {
             let hosts = list(&tls["hosts"]).to_vec();
             let shared = certificates.iter().find(|(known, _)| hosts.iter().all(|host| known.contains(host)));
-            if let Some((_, secret)) = shared.filter(|_| !keeps_own || tls["secretName"].is_string()) {
+
+            // A live site keeps its Secret, because another one may have no trusted certificate yet. Only new names make
+            // it leave one that it shares.
+            let secret = match running.get(index) {
+                Some(live) if live["hosts"] == tls["hosts"] || live["secretName"].is_null() => {
+                    live["secretName"].as_str()
+                }
+                _ => shared.map(|(_, secret)| secret.as_str()),
+            };
+            if let Some(secret) = secret {
                 tls["secretName"] = json!(secret);
-            } else {
-                let secret = tls["secretName"].as_str().map_or_else(|| format!("{}-tls", key.1), str::to_owned);
-                certificates.push((hosts, secret));
             }
+
+            let secret = tls["secretName"].as_str().map_or_else(|| format!("{}-tls", key.1), str::to_owned);
+            certificates.push((hosts, secret));
         }
     }
 }

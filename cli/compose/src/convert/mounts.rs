@@ -140,10 +140,8 @@ fn target(at: &YamlNode, path: &str) -> Checked<Value> {
 fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: ServiceMount) -> Checked {
     let at = mount.at;
     if let Some(option) = &mount.unknown_option {
-        project.warn(
-            at,
-            format!("the unknown mount option {option:?} is ignored, as in Docker; to forbid writes, use ro"),
-        );
+        let advice = if mount.is_writable() { "; to forbid writes, use ro" } else { "" };
+        project.warn(at, format!("the unknown mount option {option:?} is ignored, as in Docker{advice}"));
     }
 
     let source = match mount.kind {

@@ -164,10 +164,12 @@ impl<'a> SiteLabels<'a> {
 
         let advice = format!("use the gateway's labels, such as {PREFIX}auth-type, and remove this one");
         let value_in_lower_case = value.to_ascii_lowercase();
-        let matchers = value_in_lower_case.split([' ', '(', '!', '&', '|']);
+        let matchers = value_in_lower_case.split(|letter: char| letter.is_whitespace() || "(!&|".contains(letter));
         words.extend(matchers.filter(|word| word.ends_with("ip")));
         if words.iter().any(|word| PROXY_RULES.contains(word)) {
-            return Err(at.message(format!("the gateway cannot enforce another proxy's access rule; {advice}")));
+            return Err(at.message(format!(
+                "this may be another proxy's access rule, which the gateway cannot enforce; {advice}"
+            )));
         }
 
         // The labels that define a middleware are checked themselves.

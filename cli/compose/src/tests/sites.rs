@@ -177,6 +177,10 @@ fn the_services_of_one_host_share_its_certificate() {
     live.iter_mut().for_each(|object| object["metadata"]["creationTimestamp"] = json!("2030-01-01T00:00:00Z"));
     assert_eq!(secrets(&site_in(&live, SITE, api)), [json!("web-tls"), Value::Null]);
 
+    let shared = applied(&site(SITE, api));
+    assert_eq!(secrets(&site_in(&shared, SITE, api)), [Value::Null, json!("api-tls")]);
+    assert_eq!(secrets(&site_in(&shared, SITE, "")), [Value::Null, json!("api-tls")]);
+
     let wider = "  api: {image: api, x-copepod: {host: [a.test/api, b.test], port: 80}}";
     assert_eq!(secrets(&site_in(&live, SITE, wider)), [Value::Null, Value::Null]);
 

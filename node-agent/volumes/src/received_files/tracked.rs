@@ -113,7 +113,7 @@ impl Receiver<'_> {
     }
 }
 
-/// A path that is now a file may once have been sent as a directory, whose content is unknown.
+/// Returns whether this is a released version of a file. A directory never is, because its digest omits its content.
 fn is_released(digest: SentDigest, versions: &[FileVersion]) -> bool {
     digest != SentDigest::of(SentKind::Directory, b"") && versions.contains(&digest.into())
 }
