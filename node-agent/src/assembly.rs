@@ -62,11 +62,7 @@ pub async fn run_agent(
     let LowerLayers { node, api, statuses, events, conditions, assignments, view, csi, devices, .. } = &lower;
     let listener = config.api_port.map(|port| KubeletListener::open(address, port));
     let listener = OptionFuture::from(listener).await.flatten();
-    let mut object = node_object(config, node, &backends.runtime.version());
-    if config.api_port.is_some() {
-        let port = listener.as_ref().map_or(0, KubeletListener::port);
-        set_field(&mut object, ["status", "daemonEndpoints"], json!({"kubeletEndpoint": {"Port": port}}));
-    }
+    let object = node_with_endpoint(config, node, &backends, listener.as_ref());
     let workers = lower.start_workers(config, &backends).await?;
     let machine =
         config.tries_machine.then(|| MachineWatch::begin(config, backends.runtime.clone(), conditions.clone()));
@@ -139,6 +135,21 @@ pub async fn run_agent(
     // Workers are aborted here, and continue when the agent runs again.
     workers.stop();
     Ok(())
+}
+
+/// Returns the Node that the agent registers, with the port of its kubelet API.
+fn node_with_endpoint(
+    config: &AgentConfig,
+    node: &NodeInfo,
+    backends: &AgentBackends,
+    listener: Option<&KubeletListener>,
+) -> Value {
+    let mut object = node_object(config, node, &backends.runtime.version());
+    if config.api_port.is_some() {
+        let port = listener.map_or(0, KubeletListener::port);
+        set_field(&mut object, ["status", "daemonEndpoints"], json!({"kubeletEndpoint": {"Port": port}}));
+    }
+    object
 }
 
 /// A loop that not every node has.

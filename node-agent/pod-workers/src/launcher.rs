@@ -109,11 +109,7 @@ impl ContainerLauncher {
             device_plugins::check_gpu(&devices, wanted)
                 .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
         }
-        compose_start::renew_tmpfs(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
-        let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
-        tracked_files::update(&self.node, &sources, wanted, TrackedRelease::OfPod)
-            .await
-            .map_err(ContainerLaunchError::Config)?;
+        self.renew_volumes(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
         let users = self.runtime.users(sandbox_id);
         let first_id = users.as_ref().map_or(0, |users| users.first);
         let rootfs = self.images.rootfs(&image, id, users).await;
@@ -167,6 +163,14 @@ impl ContainerLauncher {
                 })
             }
         }
+    }
+
+    /// Empties the tmpfs mounts of a Compose service's container, and updates its tracked files.
+    async fn renew_volumes(&self, pod: &Pod, container: &Container, volumes: &PreparedVolumes) -> Result<(), String> {
+        compose_start::renew_tmpfs(pod, container, volumes).await?;
+
+        let sources = PodConfiguration { view: &self.view.current(), pod, volumes };
+        tracked_files::update(&self.node, &sources, container, TrackedRelease::OfPod).await
     }
 
     /// Gives the running services their tracked files back after a migration that shares their volume has failed.

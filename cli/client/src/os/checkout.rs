@@ -15,7 +15,7 @@ use std::{
     rc::Rc,
 };
 
-use git_index::{GitIndex, TrackedFile};
+use git_index::{GitIndex, GitIndexEntry};
 
 use crate::os;
 
@@ -112,7 +112,7 @@ impl Checkout {
         self.entry(path).is_some()
     }
 
-    fn entry(&self, path: &Path) -> Option<TrackedFile> {
+    fn entry(&self, path: &Path) -> Option<GitIndexEntry> {
         let (top, index) = self.index_for(path)?;
         index.get(&copepod_compose::with_slashes(path.strip_prefix(top).ok()?)).cloned()
     }
@@ -142,7 +142,7 @@ pub fn is_script_with_crlf(head: &[u8]) -> bool {
     head.starts_with(b"#!") && head.split(|byte| *byte == b'\n').next().is_some_and(|line| line.ends_with(b"\r"))
 }
 
-fn as_on_linux(entry: Option<&TrackedFile>, content: Vec<u8>) -> io::Result<(u32, Vec<u8>)> {
+fn as_on_linux(entry: Option<&GitIndexEntry>, content: Vec<u8>) -> io::Result<(u32, Vec<u8>)> {
     if entry.is_some_and(|entry| entry.is_link() && entry.has_content(&content)) {
         return Err(io::Error::other(
             "it is a symlink in Git, and a plain file here; check it out with `git config core.symlinks true`",
@@ -153,10 +153,10 @@ fn as_on_linux(entry: Option<&TrackedFile>, content: Vec<u8>) -> io::Result<(u32
     Ok((mode, if is_as_committed || !is_text(&content) { content } else { with_line_feeds(&content) }))
 }
 
-fn mode(entry: Option<&TrackedFile>, head: &[u8]) -> u32 {
+fn mode(entry: Option<&GitIndexEntry>, head: &[u8]) -> u32 {
     let is_program = || head.starts_with(b"#!") || head.starts_with(b"\x7fELF");
     let entry = entry.filter(|entry| !entry.is_link());
-    if entry.map_or_else(is_program, TrackedFile::is_executable) { EXECUTABLE } else { PLAIN }
+    if entry.map_or_else(is_program, GitIndexEntry::is_executable) { EXECUTABLE } else { PLAIN }
 }
 
 /// As Git decides it: no zero byte, no CR without LF, and hardly any other control characters.

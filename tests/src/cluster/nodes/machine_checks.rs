@@ -58,7 +58,8 @@ fn on_machine(script: &str) -> Output {
 /// The rows that have not passed, each with its fix.
 fn complaints(output: &Output) -> Vec<String> {
     let table = String::from_utf8_lossy(&output.stdout).replace("\n ", " ");
-    table.lines().filter(|row| row.starts_with("FAILED") || row.starts_with("warning")).map(str::to_owned).collect()
+    let is_complaint = |row: &&str| ["FAILED", "warning", "note"].iter().any(|outcome| row.starts_with(outcome));
+    table.lines().filter(is_complaint).map(str::to_owned).collect()
 }
 
 /// Each case is a script that breaks the machine and checks it, and the words of the only complaint.
@@ -68,7 +69,7 @@ fn assert_named(cases: &[(&str, &[&str])]) {
         let found = complaints(&output);
         let is_named = found.len() == 1 && words.iter().chain(&["fix: "]).all(|word| found[0].contains(word));
         assert!(is_named, "{script}\nexpected {words:?}\n{}", text(&output));
-        assert_eq!(output.status.success(), found[0].starts_with("warning"), "{script}");
+        assert_eq!(output.status.success(), !found[0].starts_with("FAILED"), "{script}");
     }
 }
 

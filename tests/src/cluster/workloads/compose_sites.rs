@@ -44,7 +44,7 @@ fn a_site_has_its_redirect_path_and_password_in_the_file() {
     assert!(!run(&project, &["apply", "--wait"]).contains("warning"));
 
     let authority = cluster.directory().join("authority.crt");
-    let made = cluster.get(&["secrets", "web-tls"])["data"]["ca.crt"].clone();
+    let made = cluster.get(&["secrets", "web-tls.www"])["data"]["ca.crt"].clone();
     fs::write(&authority, serde_json::from_value::<ByteString>(made).expect("a certificate").0).expect("written");
     let node = cluster.node_address("n1");
     let visit = |url: &str| {

@@ -69,7 +69,7 @@ impl Shop {
 fn a_release_changes_tracked_files_and_a_rollback_reverts_them() {
     let shop = Shop::new();
     shop.edit("mkdir old; echo v1 | tee edited kept old/removed; head -c 2000000 /dev/zero >medium");
-    assert!(shop.apply().contains(":ro would allow updates without downtime"));
+    shop.apply();
     shop.run("app", "cd /site; echo own >rendered; echo own >kept");
     shop.run("db", "busybox touch /dev/shm/same-container");
 
@@ -145,7 +145,7 @@ services:
     );
     fs::write(shop.directory.join("compose.yaml"), project).expect("written");
     shop.edit("echo v1 >code");
-    shop.apply();
+    assert!(shop.apply().contains(":ro would allow updates without downtime"));
 
     shop.edit("echo v2 | tee code broken");
     assert!(!shop.deploy(&["apply", "--wait"]).0);

@@ -14,14 +14,14 @@ const HAS_EXTENDED_FLAGS: u16 = 0x4000;
 const SKIP_WORKTREE: u16 = 0x4000;
 
 #[derive(Clone)]
-pub struct TrackedFile {
+pub struct GitIndexEntry {
     mode: u32,
     blob: [u8; SHA1_OUTPUT_LEN],
     /// A sparse checkout leaves it out.
     pub is_skipped: bool,
 }
 
-impl TrackedFile {
+impl GitIndexEntry {
     pub fn is_executable(&self) -> bool {
         self.mode & 0o100 != 0
     }
@@ -44,7 +44,7 @@ impl TrackedFile {
 
 /// Entries by their paths below the top of the checkout, with slashes.
 #[derive(Default)]
-pub struct GitIndex(BTreeMap<String, TrackedFile>);
+pub struct GitIndex(BTreeMap<String, GitIndexEntry>);
 
 impl GitIndex {
     pub fn of_checkout(top: &Path) -> io::Result<GitIndex> {
@@ -59,7 +59,7 @@ impl GitIndex {
         }
     }
 
-    pub fn get(&self, path: &str) -> Option<&TrackedFile> {
+    pub fn get(&self, path: &str) -> Option<&GitIndexEntry> {
         self.0.get(path)
     }
 
@@ -67,7 +67,7 @@ impl GitIndex {
         self.0.keys().map(String::as_str)
     }
 
-    pub fn entries(&self) -> impl Iterator<Item = (&String, &TrackedFile)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&String, &GitIndexEntry)> {
         self.0.iter()
     }
 
@@ -93,7 +93,7 @@ impl GitIndex {
             if path.is_empty() || usize::from(flags & 0xfff) != path.len().min(0xfff) {
                 return None;
             }
-            index.0.insert(String::from_utf8_lossy(&path).into_owned(), TrackedFile { mode, blob, is_skipped });
+            index.0.insert(String::from_utf8_lossy(&path).into_owned(), GitIndexEntry { mode, blob, is_skipped });
         }
         // A split index has its other entries in another file.
         (!rest.starts_with(b"link")).then_some(index)
