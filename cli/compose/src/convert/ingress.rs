@@ -111,7 +111,9 @@ pub(super) fn share_certificates(project: &mut Project) {
             // A live site keeps its Secret, because another one may have no trusted certificate yet. Only new names make
             // it leave one that it shares.
             let secret = match running.get(index) {
-                Some(live) if live["hosts"] == tls["hosts"] || live["secretName"].is_null() => {
+                Some(live)
+                    if hosts.iter().all(|host| list(&live["hosts"]).contains(host)) || live["secretName"].is_null() =>
+                {
                     live["secretName"].as_str()
                 }
                 _ => shared.map(|(_, secret)| secret.as_str()),

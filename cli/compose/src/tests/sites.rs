@@ -131,6 +131,7 @@ fn a_guard_that_would_not_be_enforced_is_refused() {
         ("SITE, labels: {traefik.http.routers.r.tls.options: mtls@file}", "", "another proxy's access rule"),
         ("SITE, labels: {traefik.http.middlewares.m.plugin.oidc.url: x}", "", "another proxy's access rule"),
         ("SITE, labels: {traefik.http.routers.r.rule: 'ClientIP(`192.0.2.1`)'}", "", "another proxy's access rule"),
+        ("SITE, labels: {traefik.http.routers.r.rule: \"Path(`/`) &&\\nClientIP(`::1`)\"}", "", "another proxy's"),
         ("SITE, labels: {caddy.import: login}", "", "another proxy's access rule"),
         ("SITE, labels: {traefik.http.routers.r.middlewares: sso@docker}", "", "cannot run sso@docker"),
         ("SITE, labels: {coolify.traefik.middlewares: sso@file}", "", "cannot run sso@file"),
@@ -182,6 +183,8 @@ fn the_services_of_one_host_share_its_certificate() {
     assert_eq!(secrets(&site_in(&shared, SITE, "")), [Value::Null, json!("api-tls")]);
 
     let wider = "  api: {image: api, x-copepod: {host: [a.test/api, b.test], port: 80}}";
+    let shared = applied(&site("expose: [80], x-copepod: {host: [a.test, b.test]}", wider));
+    assert_eq!(secrets(&site_in(&shared, SITE, "")), [Value::Null, json!("api-tls")]);
     assert_eq!(secrets(&site_in(&live, SITE, wider)), [Value::Null, Value::Null]);
 
     let other = "  api: {image: api, x-copepod: {host: b.test, port: 80}}";

@@ -77,7 +77,7 @@ fn a_release_changes_tracked_files_and_a_rollback_reverts_them() {
     let (_, plan) = shop.deploy(&["plan"]);
     assert!(plan.contains("(edited, new/added) and 1 deletion (old/removed)"), "{plan}");
     let printed = shop.apply();
-    assert!(!printed.contains("warning") && !printed.contains(":ro"), "{printed}");
+    assert!(!printed.contains("warning"), "{printed}");
     assert_eq!(shop.files(), "edited:v2 kept:own new/added:v2 rendered:own");
     assert_eq!(shop.run("app", "busybox stat -c %u:%g /site/edited /site/new/added"), "70:71 70:71");
 
@@ -154,6 +154,6 @@ services:
     // A migration would get the new file before the old container overwrites it, so this release has none.
     shop.edit("rm broken; echo v3 >code; sed -i '/migrate/d' ../compose.yaml");
     let (has_succeeded, printed) = shop.deploy(&["apply", "--wait", "--prune"]);
-    assert!(has_succeeded, "{printed}");
+    assert!(has_succeeded && !printed.contains(":ro"), "{printed}");
     assert_eq!(shop.run("app", "cd /site; cat code code.replaced-*"), "v3 saved");
 }
