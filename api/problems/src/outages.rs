@@ -15,6 +15,9 @@ pub struct ControlPlaneOutage {
     pub until: Timestamp,
     /// The server that led afterwards.
     pub server: String,
+    /// Whether a drain or reboot had announced it.
+    #[serde(default)]
+    pub planned: bool,
 }
 
 impl ControlPlaneOutage {
@@ -52,6 +55,7 @@ impl ControlPlaneOutage {
         };
 
         let [since, until] = [self.since, self.until].map(rfc3339);
-        format!("the control plane was down for {length}, from {since} to {until}")
+        let reason = if self.planned { ", during planned maintenance" } else { "" };
+        format!("the control plane was down for {length}, from {since} to {until}{reason}")
     }
 }

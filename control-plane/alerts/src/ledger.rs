@@ -215,6 +215,10 @@ impl AlertLedger {
         self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
     }
 
+    pub(crate) fn is_firing(&self, symptom: &Symptom) -> bool {
+        self.fires_until.contains_key(&(symptom.rule.name.to_owned(), symptom.object.clone()))
+    }
+
     /// Returns since when a symptom has lasted without interruption.
     pub(crate) fn pending_since(&self, symptom: &Symptom) -> Option<Timestamp> {
         self.pending.get(&(symptom.rule.name.to_owned(), symptom.object.clone())).copied()

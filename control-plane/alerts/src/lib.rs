@@ -6,6 +6,8 @@
 //! between that record and what fires, so there is no queue, and a new leader that reads the ledger goes on where the
 //! last one stopped. A message may arrive twice, and is never lost while its alert fires.
 //!
+//! What a drain or reboot has announced (`planned_work`) starts no alert.
+//!
 //! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`).
 //!
 //! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
@@ -15,6 +17,7 @@ mod clocks;
 mod disk_trend;
 mod ledger;
 mod open_alerts;
+mod planned_work;
 mod receiver_health;
 mod receiver_networks;
 mod rules;
@@ -33,6 +36,7 @@ pub use copepod_problems::{
 pub use disk_trend::{DiskForecast, DiskTrend};
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods, repeats_diagnosis};
 pub use open_alerts::{DIAGNOSES_MAX, OpenAlert};
+pub use planned_work::{PlannedWork, ServerAddress};
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ledger::{self, AlertLedger},
+    planned_work::PlannedWork,
     rules::Symptom,
 };
 
@@ -43,6 +44,9 @@ pub const DIAGNOSES_MAX: usize = 20;
 pub struct OpenAlert {
     pub alert: Alert,
     pub is_firing: bool,
+    /// Whether a drain or reboot explains the symptom. Its alert does not even begin to wait.
+    #[serde(default)]
+    pub is_planned: bool,
     /// The object whose diagnosis has the cause. `None` if the symptom is gone or not known.
     pub source: Option<Key>,
     /// The symptom's own message and fix.
@@ -52,11 +56,29 @@ pub struct OpenAlert {
 impl OpenAlert {
     /// Wraps a firing alert whose text is final.
     pub fn stored(alert: Alert) -> OpenAlert {
-        OpenAlert { alert, is_firing: true, source: None, text: None }
+        OpenAlert { alert, is_firing: true, is_planned: false, source: None, text: None }
+    }
+
+    /// Lets the ledger observe the symptoms that are faults, and lists all open alerts. An alert that already fires is
+    /// not ended by planned work.
+    pub fn evaluate(
+        ledger: &mut AlertLedger,
+        view: &View,
+        symptoms: Vec<Symptom>,
+        planned: &PlannedWork<'_>,
+        now: Timestamp,
+    ) -> Vec<OpenAlert> {
+        let (expected, faults): (Vec<Symptom>, Vec<Symptom>) =
+            symptoms.into_iter().partition(|it| planned.explains(it.rule, &it.object) && !ledger.is_firing(it));
+        ledger.observe(view, &faults, now);
+
+        let mut open = OpenAlert::all(ledger, &faults, now);
+        open.extend(expected.iter().map(|symptom| OpenAlert { is_planned: true, ..OpenAlert::waiting(symptom, now) }));
+        open
     }
 
     /// Lists the open alerts of a ledger that has just observed `symptoms`.
-    pub fn all(ledger: &AlertLedger, symptoms: &[Symptom], now: Timestamp) -> Vec<OpenAlert> {
+    pub(crate) fn all(ledger: &AlertLedger, symptoms: &[Symptom], now: Timestamp) -> Vec<OpenAlert> {
         let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
         let mut open: BTreeMap<(&str, &FindingSubject), OpenAlert> =
             firing.map(|alert| ((alert.name.as_str(), &alert.object), OpenAlert::stored(alert.clone()))).collect_map();
@@ -89,8 +111,7 @@ impl OpenAlert {
     /// Replaces the text with that of a new diagnosis, if the alert needs one and it finds a cause.
     pub fn diagnose(&mut self, view: &View, may_read: &dyn Fn(&Key) -> bool, now: Timestamp) {
         let Some(source) = self.source.clone() else { return };
-        let mut rules = AlertRule::ALL.iter().copied().chain([REPLICAS_NOT_READY]);
-        let Some(rule) = rules.find(|rule| rule.name == self.alert.name) else { return };
+        let Some(rule) = self.rule() else { return };
         let symptom = Symptom { rule, object: self.alert.object.clone(), text: self.text.clone(), source };
 
         if ledger::needs_diagnosis(&symptom)
@@ -116,6 +137,11 @@ impl OpenAlert {
         } else {
             self.is(AlertRule::CRASH_LOOP) && source.is_none()
         }
+    }
+
+    /// Returns `None` for an alert of a later version.
+    pub(crate) fn rule(&self) -> Option<AlertRule> {
+        AlertRule::ALL.iter().copied().chain([REPLICAS_NOT_READY]).find(|rule| self.is(*rule))
     }
 
     pub(crate) fn is(&self, rule: AlertRule) -> bool {

@@ -152,7 +152,8 @@ fn stopped_reboot(view: &View) -> Option<Symptom> {
 }
 
 fn recent_outage(view: &View, now: Timestamp) -> Option<Symptom> {
-    let last = ControlPlaneOutage::all_in(view.object(&ControlPlaneOutage::key())?)?.pop()?;
+    let last =
+        ControlPlaneOutage::all_in(view.object(&ControlPlaneOutage::key())?)?.pop().filter(|last| !last.planned)?;
     let server = Key::new(Resource::known("copepod.io", "servers"), "", last.server.as_str());
     let message = format!("{}. During that time, no pod could be replaced or monitored", last.describe());
     let cure = "it works again; `copepod server list` shows the servers, and their logs the cause";

@@ -16,7 +16,8 @@ use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
 
 use crate::rules::Symptom;
-use backends::{BackendReader, BackendState, Site};
+pub(crate) use backends::BackendReader;
+use backends::{BackendState, Site};
 use requests::RecentRequests;
 
 /// For so many seconds a new site may wait for its first container: for images, volumes and a migration.

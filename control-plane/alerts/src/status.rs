@@ -3,6 +3,7 @@
 mod applications;
 mod causes;
 mod entrances;
+mod planned;
 #[cfg(test)]
 mod tests;
 mod workloads;

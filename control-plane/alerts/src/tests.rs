@@ -611,7 +611,7 @@ fn a_silence_in_a_namespace_holds_only_there_whatever_it_says() {
 
 #[test]
 fn an_outage_of_the_control_plane_is_told_once_it_is_over() {
-    let outage = ControlPlaneOutage { since: at(20), until: at(100), server: "s1".to_owned() };
+    let outage = ControlPlaneOutage { since: at(20), until: at(100), server: "s1".to_owned(), planned: false };
     let map = object("ConfigMap", ControlPlaneOutage::key().name(), json!({"data": outage.appended_to(&[])}));
     let (view, mut night) = (view(vec![map]), Night { now: 100, ..Night::default() });
     assert_eq!(night.pass(5, &view), ["[FIRING:1] ControlPlaneWasDown server/s1"]);

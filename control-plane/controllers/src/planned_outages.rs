@@ -2,19 +2,23 @@
 //!
 //! An application may crash while its database is drained, and for a while afterwards. `nodes/outage_records.rs` records
 //! drains and reboots on the Node. A move of a volume is its own record.
+//!
+//! A wrong rollback does more harm than a late one, so rollbacks use the cluster-wide `PlannedOutage`. A missed alert
+//! does more harm than a needless one, so alerts use the `Maintenance` and the `Interruption` of each node.
 
 use copepod_api::{
     Object, Timestamp,
-    drain::DrainedWorkload,
+    drain::{DrainState, DrainStatus, DrainedWorkload},
     k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod},
     pod::status,
+    reboots::{RebootPhase, RollingReboot},
     resource::NODES,
     volume_operations::{OperationPhase, OperationSource, StoredOperation, VOLUME_OPERATIONS},
 };
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::time;
+use crate::{time, workloads::pod_moves};
 
 /// The annotation of a Node that holds an `OutageRecord` as JSON.
 pub const OUTAGE_ANNOTATION: &str = "copepod.io/planned-outage";
@@ -31,6 +35,25 @@ pub(crate) const RECOVERY_SECONDS: i64 = 600;
 /// How long the effects of an outage outlast it. A pod without a probe is available before it serves.
 const SETTLING_SECONDS: i64 = 30;
 
+/// The longest pause before a crashed container is started again.
+const RESTART_DELAY_SECONDS_MAX: i64 = 300;
+
+/// A drain or reboot of one machine that is within its time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Maintenance {
+    /// Whether the node returns to service automatically.
+    pub is_reboot: bool,
+    /// Whether its pods have left, so that the machine may be switched off.
+    pub may_be_off: bool,
+    pub until: Timestamp,
+}
+
+/// The workloads whose pods the latest drain or reboot of a node stops before their replacements run.
+pub struct Interruption {
+    pub workloads: Vec<DrainedWorkload>,
+    pub outage: PlannedOutage,
+}
+
 /// The period in which the latest drain, reboot or move of a volume explains failures.
 ///
 /// It applies to the whole cluster, because we cannot see which services an application depends on.
@@ -46,6 +69,47 @@ pub(crate) struct OutageRecord {
     pub until: Timestamp,
     /// The workloads that were on the node, and how many ready pods each had.
     pub workloads: Vec<(DrainedWorkload, usize)>,
+    /// Those of them whose pods stop before their replacements run. This list is kept after the outage.
+    #[serde(default)]
+    pub interrupted: Vec<DrainedWorkload>,
+}
+
+impl Maintenance {
+    /// `reboot` is the cluster's latest reboot.
+    pub fn of(node: &Object, reboot: Option<&RollingReboot>, now: Timestamp) -> Option<Maintenance> {
+        let reboot = reboot.filter(|reboot| reboot.is_active() && reboot.node() == node.key.name());
+        let maintenance = match reboot {
+            Some(reboot) if reboot.has_stopped() => return None,
+            Some(reboot) if has_left_service(reboot) => {
+                let until = time::after(reboot.since, reboot.request.timeout_seconds.into());
+                Maintenance { is_reboot: true, may_be_off: true, until }
+            }
+            _ => {
+                let drain = current_drain(node).filter(|drain| !matches!(drain.state, DrainState::Failed { .. }))?;
+                let until = time::after(drain.started, OUTAGE_SECONDS_MAX);
+                Maintenance { is_reboot: reboot.is_some(), may_be_off: drain.state == DrainState::Drained, until }
+            }
+        };
+
+        (now < maintenance.until).then_some(maintenance)
+    }
+}
+
+impl Interruption {
+    /// Returns `None` if the drain or reboot has failed, because then the outage is not the one that was announced.
+    pub fn of(node: &Object, reboot: Option<&RollingReboot>) -> Option<Interruption> {
+        let record = OutageRecord::stored(node)?;
+        let has_failed = reboot.is_some_and(|reboot| reboot.has_stopped() && reboot.node() == node.key.name())
+            || current_drain(node).is_some_and(|drain| matches!(drain.state, DrainState::Failed { .. }));
+
+        let outage = PlannedOutage { until: Some(time::after(record.until, SETTLING_SECONDS)) };
+        (!has_failed).then_some(Interruption { workloads: record.interrupted, outage })
+    }
+
+    /// Returns whether a container that crashed during the outage may still be waiting for its next start.
+    pub fn may_delay_restarts(&self, now: Timestamp) -> bool {
+        self.outage.explains(time::after(now, -RESTART_DELAY_SECONDS_MAX))
+    }
 }
 
 impl PlannedOutage {
@@ -83,6 +147,15 @@ impl OutageRecord {
     pub fn stored(node: &Object) -> Option<OutageRecord> {
         serde_json::from_str(node.meta.annotations.get(OUTAGE_ANNOTATION)?).ok()
     }
+}
+
+/// Returns whether the current machine of a reboot is drained, off, or starting its pods.
+pub(crate) fn has_left_service(reboot: &RollingReboot) -> bool {
+    matches!(reboot.phase, RebootPhase::Drained | RebootPhase::Rebooting { .. } | RebootPhase::Recovering)
+}
+
+pub(crate) fn current_drain(node: &Object) -> Option<DrainStatus> {
+    DrainStatus::current(&node.meta).filter(|_| pod_moves::is_cordoned(node))
 }
 
 /// When the pods that a move of volumes has stopped were back, or its time limit if they are not back yet.

@@ -130,7 +130,10 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         if cause == Cause::NodeNotReady && reason != TRIAL_FAILED {
-            finding.cures.push(lost_node_cure(inquiry, &name));
+            match crate::reboots::advice(inquiry, &name) {
+                Some(advice) => finding.cures = vec![advice],
+                None => finding.cures.push(lost_node_cure(inquiry, &name)),
+            }
         }
         inquiry.findings.push(finding);
     }

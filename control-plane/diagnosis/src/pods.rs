@@ -115,7 +115,8 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
 }
 
 pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
-    if let Some(cure) = crate::refused_nodes::cure(inquiry.view, node) {
+    if let Some(cure) = crate::refused_nodes::cure(inquiry.view, node).or_else(|| crate::reboots::advice(inquiry, node))
+    {
         return cure;
     }
 

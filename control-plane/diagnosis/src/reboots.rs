@@ -1,8 +1,18 @@
 //! The reboot that a node is part of.
 
-use copepod_api::Object;
+use copepod_api::{Key, Object, resource::NODES};
+use copepod_controllers::{nodes::reboot, planned_outages::Maintenance};
 use copepod_problems::{Cause, Finding, RebootRecord};
 use copepod_store::View;
+
+use crate::inquiry::Inquiry;
+
+/// Replaces all other advice about a node for as long as its reboot goes as planned.
+pub fn advice(inquiry: &Inquiry<'_>, name: &str) -> Option<String> {
+    let node = inquiry.view.object(&Key::new(NODES, "", name))?;
+    let maintenance = Maintenance::of(node, reboot::stored(inquiry.view).as_ref(), inquiry.now)?;
+    maintenance.is_reboot.then(|| format!("wait until the reboot of {name} is finished"))
+}
 
 /// Reports a reboot that has stopped at the node, or that has not finished the node yet.
 pub fn finding(view: &View, node: &Object) -> Option<Finding> {

@@ -27,7 +27,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_alerts::{AlertLedger, AlertRule, LEDGER_CONFIG_MAP, OpenAlert, SiteWatch, Symptom, refused_nodes_key};
+use copepod_alerts::{
+    AlertLedger, AlertRule, LEDGER_CONFIG_MAP, OpenAlert, PlannedWork, SiteWatch, Symptom, refused_nodes_key,
+};
 use copepod_api::{AtomicHistogram, Key, Timestamp, resource::NODES};
 use copepod_apiserver::Tunnels;
 use copepod_base::{lock, task};
@@ -119,8 +121,12 @@ impl ClusterAlerts {
             symptoms.extend(self.states.current());
             symptoms.extend(self.panics.of_cluster().into_iter().map(panic_symptom));
             let (last_found, sites) = (last_found.clone(), sites.clone());
-            let traffic = crate::usage::route_traffic(&self.hub, TrafficReader::Alerts);
+            let mut traffic = crate::usage::route_traffic(&self.hub, TrafficReader::Alerts);
+            let addresses = servers::addresses(&self.replica);
             let observe = move || {
+                let planned = PlannedWork::of(&view, &addresses, Timestamp::now());
+                // A quiet site would otherwise be judged by these requests after its interruption.
+                traffic.retain(|route, _| planned.interrupting_node(AlertRule::SITE_FAILING, route).is_none());
                 let find = || {
                     let of_sites = lock(&sites).symptoms(&view, &traffic, Timestamp::now());
                     [of_sites, copepod_alerts::symptoms(&view, Timestamp::now())].concat()
@@ -131,8 +137,7 @@ impl ClusterAlerts {
                 }
                 symptoms.extend(lock(&last_found).iter().cloned());
                 symptoms.extend(copepod_alerts::receiver_symptoms(&copepod_alerts::receivers(&view), &ledger.errors));
-                ledger.observe(&view, &symptoms, Timestamp::now());
-                let alerts = OpenAlert::all(&ledger, &symptoms, Timestamp::now());
+                let alerts = OpenAlert::evaluate(&mut ledger, &view, symptoms, &planned, Timestamp::now());
                 (ledger, Some(alerts))
             };
             let observed = task::blocking("alert evaluation", observe).await;
@@ -196,9 +201,10 @@ impl ClusterAlerts {
             let mut symptoms = self.own_symptoms();
             symptoms.extend(self.panics.report_to(self.store.leader()).await.map(panic_symptom));
             let view = self.store.view();
-            notifier.ledger.observe(&view, &symptoms, Timestamp::now());
+            let planned = PlannedWork::of(&view, &servers::addresses(&self.replica), Timestamp::now());
+            let alerts = OpenAlert::evaluate(&mut notifier.ledger, &view, symptoms, &planned, Timestamp::now());
             notifier.send(&view, &self.replica);
-            self.observations.publish_own(OpenAlert::all(&notifier.ledger, &symptoms, Timestamp::now()));
+            self.observations.publish_own(alerts);
         }
     }
 

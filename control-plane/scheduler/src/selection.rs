@@ -4,7 +4,11 @@ pub(crate) mod heaps;
 
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
-use copepod_api::Plan;
+use copepod_api::{
+    ClusterLevel, Key, Plan, drain,
+    reboots::{RebootPhase, RollingReboot},
+    resource::{CONFIG_MAPS, NODES},
+};
 use copepod_store::View;
 use heaps::NodeHeaps;
 
@@ -228,13 +232,33 @@ pub fn could_fit(table: &NodeTable, shape: &PodShape, row: usize) -> bool {
 const NAMED_NODES_MAX: usize = 3;
 
 /// The command for a node that would take the pod if it were healthy and schedulable.
-fn node_cure(context: &SchedulingContext<'_>, row: usize) -> Option<String> {
+fn node_cure(context: &SchedulingContext<'_>, view: &View, row: usize) -> Option<String> {
     let mut reasons = Vec::new();
     for Filter { why, .. } in filters::FIXED.iter().chain(filters::CHANGING).chain(filters::AMONG_PODS) {
         why(context, row, &mut reasons);
     }
-    let cures: Option<Vec<String>> = reasons.iter().map(|reason| reason.node_cure(&context.table.name(row))).collect();
-    cures?.into_iter().next()
+
+    // To uncordon a node that is down would not help.
+    reasons.sort_by_key(|reason| matches!(reason, FilterReason::Cordoned));
+    let node = context.table.name(row);
+    let cures: Option<Vec<String>> = reasons.iter().map(|reason| reason.node_cure(&node)).collect();
+    let cure = cures?.into_iter().next()?;
+
+    Some(match work_in_progress(view, &node) {
+        Some(work) => format!("wait until the {work} of {node} is finished"),
+        None => cure,
+    })
+}
+
+fn work_in_progress(view: &View, node: &str) -> Option<&'static str> {
+    let config_map = view.object(&Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP));
+    let reboot = config_map.and_then(|map| RollingReboot::stored_in(map));
+    let has_begun = |reboot: &RollingReboot| !matches!(reboot.phase, RebootPhase::Checking | RebootPhase::Ended);
+    if reboot.is_some_and(|reboot| has_begun(&reboot) && !reboot.has_stopped() && reboot.node() == node) {
+        return Some("reboot");
+    }
+
+    drain::is_in_progress(&view.object(&Key::new(NODES, "", node))?.meta).then_some("drain")
 }
 
 /// How many nodes fit, then a line for each: why not, or its score. If none fits, also what would help.
@@ -262,7 +286,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
             lines.push(format!("{node}: {}", description.join(", ")));
             reasons.iter().filter_map(FilterReason::cure).for_each(|cure| plan.advise(cure));
             if n_named < NAMED_NODES_MAX
-                && let Some(cure) = node_cure(&context, row)
+                && let Some(cure) = node_cure(&context, view, row)
             {
                 plan.advise(cure);
                 n_named += 1;

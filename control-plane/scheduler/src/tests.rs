@@ -510,6 +510,14 @@ fn a_cure_names_the_cordoned_node_that_would_take_the_pod() {
 }
 
 #[test]
+fn nobody_is_advised_to_uncordon_a_node_that_is_down() {
+    let world = World::read("node n1 cordoned taint=node.kubernetes.io/unreachable:NoSchedule | pods web 1");
+    let pod = world.view.get("default", "web-0").unwrap();
+    let cures = super::explain(&world.view, &pod, Timestamp::UNIX_EPOCH).cures;
+    assert_eq!(cures, ["n1 is down or unhealthy; `copepod why node/n1` says how to bring it back"]);
+}
+
+#[test]
 fn explain_tells_about_every_node() {
     let world = World::read("node n1 cordoned | node n2 cpu=1 | node n3 | pods web 1 cpu=2");
     let pod = world.view.get("default", "web-0").unwrap();

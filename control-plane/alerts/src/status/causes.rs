@@ -19,6 +19,7 @@ use copepod_store::View;
 use super::{
     StatusQuestion,
     entrances::Entrance,
+    planned,
     workloads::{self, Workload},
 };
 use crate::{
@@ -75,6 +76,7 @@ pub(super) fn problems(
 
     let unreported = unreported_workloads(question, &dependencies, &alerts);
     alerts.extend(unreported);
+    let planned = planned::take_problems(question, &mut alerts);
     escalate_outages(question, workloads, &mut alerts);
 
     let mut groups = group(alerts, &dependencies);
@@ -83,7 +85,7 @@ pub(super) fn problems(
         group.cause.diagnose(view, question.may_read, question.now);
     }
 
-    groups.into_iter().map(|group| group.into_problem(&silences)).collect()
+    groups.into_iter().map(|group| group.into_problem(&silences)).chain(planned).collect()
 }
 
 /// Lists the workloads that are down, or have lost replicas with a node, but have no alert. Their symptoms may be too

@@ -5,8 +5,8 @@
 
 use copepod_api::{
     Key, Object, Plan, Timestamp, User,
-    drain::{self, DrainStatus, DrainedWorkload},
-    reboots::RebootPhase,
+    drain::{self, DrainedWorkload, MoveMethod},
+    reboots::RollingReboot,
     resource::NODES,
 };
 use copepod_problems::RebootRecord;
@@ -19,7 +19,10 @@ use super::{
 };
 use crate::{
     Controller,
-    planned_outages::{OUTAGE_ANNOTATION, OUTAGE_SECONDS_MAX, OutageRecord, RECHECK_SECONDS, RECOVERY_SECONDS},
+    planned_outages::{
+        OUTAGE_ANNOTATION, OUTAGE_SECONDS_MAX, OutageRecord, RECHECK_SECONDS, RECOVERY_SECONDS, current_drain,
+        has_left_service,
+    },
     requests, time,
     workloads::pod_moves,
 };
@@ -69,32 +72,42 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 impl OutageRecord {
     /// The outage that a drain or reboot of the node is causing now.
     fn in_progress(view: &View, node: &Object) -> Option<OutageRecord> {
-        let reboot = reboot::stored(view).filter(|reboot| {
-            let is_due =
-                matches!(reboot.phase, RebootPhase::Drained | RebootPhase::Rebooting { .. } | RebootPhase::Recovering);
-            is_due && reboot.node() == node.key.name() && !reboot.has_stopped()
-        });
+        let reboot = reboot::stored(view)
+            .filter(|reboot| has_left_service(reboot) && reboot.node() == node.key.name() && !reboot.has_stopped());
 
-        let (since, mut workloads) = match reboot {
-            Some(reboot) => (reboot.since, reboot.ready_before),
+        let (since, mut entries): (Timestamp, Vec<(DrainedWorkload, usize, bool)>) = match reboot {
+            Some(RollingReboot { request, since, ready_before, .. }) => {
+                let entries = ready_before.into_iter().map(|(workload, n_ready)| {
+                    let method = request.announced.get(&workload.id());
+                    let is_interrupted = request.skips_drain || method.is_some_and(|it| *it != MoveMethod::StartFirst);
+                    (workload, n_ready, is_interrupted)
+                });
+                (since, entries.collect())
+            }
             None => {
-                let status = DrainStatus::current(&node.meta).filter(|_| pod_moves::is_cordoned(node))?;
-                if status.has_ended() || status.is_waiting_for_jobs() {
-                    return None;
-                }
+                let status = current_drain(node).filter(|it| !it.has_ended() && !it.is_waiting_for_jobs())?;
                 let entries = status.workloads.into_iter();
-                (status.started, entries.map(|entry| (entry.workload, entry.ready_before)).collect())
+                let entries = entries.map(|it| (it.workload, it.ready_before, it.method != MoveMethod::StartFirst));
+                (status.started, entries.collect())
             }
         };
+        entries.retain(|(workload, n_ready, _)| *n_ready > 0 && workload.kind != "Job");
 
-        workloads.retain(|(workload, n_ready)| *n_ready > 0 && workload.kind != "Job");
-        (!workloads.is_empty()).then(|| OutageRecord { until: time::after(since, OUTAGE_SECONDS_MAX), workloads })
+        let until = time::after(since, OUTAGE_SECONDS_MAX);
+        let mut record = OutageRecord { until, workloads: Vec::new(), interrupted: Vec::new() };
+        for (workload, n_ready, is_interrupted) in entries {
+            record.interrupted.extend(is_interrupted.then(|| workload.clone()));
+            record.workloads.push((workload, n_ready));
+        }
+        (!record.workloads.is_empty()).then_some(record)
     }
 
     /// Adds the workloads of an earlier outage of the node that has not ended, such as that of a failed drain.
     fn continuing(mut self, earlier: Option<&OutageRecord>, now: Timestamp) -> OutageRecord {
-        for entry in earlier.filter(|earlier| earlier.until > now).into_iter().flat_map(|it| &it.workloads) {
+        let Some(earlier) = earlier.filter(|earlier| earlier.until > now) else { return self };
+        for entry in &earlier.workloads {
             if self.workloads.iter().all(|(workload, _)| *workload != entry.0) {
+                self.interrupted.extend(earlier.interrupted.iter().find(|workload| **workload == entry.0).cloned());
                 self.workloads.push(entry.clone());
             }
         }

@@ -203,12 +203,16 @@ impl RebootSurvey {
 }
 
 impl SurveyedServer {
-    /// Whether the server is on a node's machine. `install both` gives both the same name.
     pub fn runs_on(&self, node: &Object) -> bool {
-        let host = self.address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-        let addresses = list_at(node.value(), "status.addresses");
-        self.name == node.key.name() || addresses.iter().any(|entry| text_at(entry, "address") == host)
+        shares_machine(&self.name, &self.address, node)
     }
+}
+
+/// Whether the server at `host:port` is on a node's machine. `install both` gives both the same name.
+pub fn shares_machine(server: &str, address: &str, node: &Object) -> bool {
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+    let addresses = list_at(node.value(), "status.addresses");
+    server == node.key.name() || addresses.iter().any(|entry| text_at(entry, "address") == host)
 }
 
 /// One step in the turn of a node.

@@ -76,7 +76,7 @@ impl ClusterAlerts {
 
         let namespace = Some(namespace).filter(|name| !name.is_empty());
         let question = StatusQuestion { view, namespace, may_read, now: Timestamp::now() };
-        Ok(json!(overview::build(&question, survey, self.replica.progress().stall())))
+        Ok(json!(overview::build(&question, survey, &self.replica)))
     }
 
     fn list_alerts(
@@ -106,7 +106,7 @@ impl ClusterAlerts {
         let sees_servers = may_read(&Key::new(NODES, "", ""));
         let mut answer = json!({
             "alerts": alerts,
-            "pending": pending.len(),
+            "pending": pending.iter().filter(|open| !open.is_planned).count(),
             "partial": !sees_servers || !may_read(&Key::new(PODS, namespace, "")),
             "namespaceMissing": is_missing(view, namespace, may_read),
             "hasLeader": self.has_leader(),

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_alerts::{ALERTS_NAMESPACE, ControlPlaneOutage};
+use copepod_alerts::{ALERTS_NAMESPACE, ControlPlaneOutage, PlannedWork};
 use copepod_api::{
     Request, RequestAction, Timestamp, User, k8s_openapi::api::core::v1::ConfigMap, time::SignedDuration,
 };
@@ -18,7 +18,7 @@ use copepod_replica::Replica;
 use copepod_store::ClusterStore;
 use serde_json::json;
 
-use super::last_quorum::LastQuorum;
+use super::{last_quorum::LastQuorum, servers};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -52,7 +52,9 @@ impl OutageWatch {
                 let last = seen_at.or(before_start.take());
                 if let Some(last) = last.filter(|last| is_leading && now.duration_since(*last) >= OUTAGE_MIN) {
                     let [since, until] = [last, now].map(|at| Timestamp::from_second(at.as_second()).unwrap_or(at));
-                    *lock(&self.unrecorded) = Some(ControlPlaneOutage { since, until, server: name.to_owned() });
+                    let planned = PlannedWork::of(&replica.view(), &servers::addresses(replica), now).costs_quorum();
+                    *lock(&self.unrecorded) =
+                        Some(ControlPlaneOutage { since, until, server: name.to_owned(), planned });
                 }
                 last_seen = Some(Instant::now());
                 if writing.as_ref().is_none_or(|write| write.is_finished()) {

@@ -1,12 +1,14 @@
 //! Completes the overview of a cluster with what only servers know: their quorum, and the gaps in their checks.
 
-use copepod_alerts::{StatusOverview, StatusQuestion, StatusVerdict};
+use copepod_alerts::{PlannedWork, StatusOverview, StatusQuestion, StatusVerdict};
+use copepod_replica::Replica;
 use copepod_store::LogStall;
 
-use super::observations::Survey;
+use super::{observations::Survey, servers};
 
-/// Builds the overview from a survey that has only the alerts that the user may see. `stall` is that of this server.
-pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, stall: Option<LogStall>) -> StatusOverview {
+/// Builds the overview from a survey that has only the alerts that the user may see.
+pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, replica: &Replica) -> StatusOverview {
+    let stall = replica.progress().stall();
     let sees_machines = question.sees_machines();
     let has_spare_server = stall.is_none() && survey.has_spare_server();
     let has_no_leader = matches!(stall, Some(LogStall::NoLeader));
@@ -25,7 +27,7 @@ pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, stall: Option
     }
 
     let mut overview = question.answer(survey.alerts, unchecked);
-    if has_no_leader {
+    if has_no_leader && !PlannedWork::of(question.view, &servers::addresses(replica), question.now).costs_quorum() {
         overview.verdict = StatusVerdict::Critical;
     }
     if sees_machines {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use copepod_alerts::{AlertRule, Symptom};
+use copepod_alerts::{AlertRule, ServerAddress, Symptom};
 use copepod_api::{Key, Resource};
 use copepod_base::disk::DiskBytes;
 use copepod_diagnosis::FindingSubject;
@@ -12,6 +12,11 @@ use copepod_store::LogStall;
 
 pub fn server(name: &str) -> FindingSubject {
     FindingSubject::new(&Key::new(Resource::known("copepod.io", "servers"), "", name), "Server")
+}
+
+pub fn addresses(replica: &Replica) -> Vec<ServerAddress> {
+    let members = replica.members().into_iter();
+    members.map(|it| ServerAddress { name: it.name, address: it.address, is_voter: !it.learner }).collect()
 }
 
 /// `health` is the leader's, and `leader` its name.

@@ -1,7 +1,7 @@
 //! How long the outage of a drain counts as planned.
 
 use copepod_api::{Key, drain::DrainRequest, resource::NODES};
-use copepod_controllers::planned_outages::{OUTAGE_ANNOTATION, PlannedOutage};
+use copepod_controllers::planned_outages::{Interruption, OUTAGE_ANNOTATION, PlannedOutage};
 
 use super::{Cluster, drain_n1, on_n1, uncordon_n1};
 
@@ -71,4 +71,18 @@ fn the_wait_for_a_job_is_no_outage() {
     cluster.wait(60);
 
     assert!(!is_planned(&cluster));
+}
+
+#[test]
+fn only_workloads_that_stop_are_interrupted_and_the_record_outlasts_the_drain() {
+    let mut cluster = on_n1("deployment db 1 local=n1 | deployment beat 1 recreate | deployment web 1");
+    drain_n1(&mut cluster, &DrainRequest::default());
+    uncordon_n1(&mut cluster);
+    cluster.wait(120);
+
+    let node = cluster.view.object(&Key::new(NODES, "", "n1")).unwrap();
+    let mut names: Vec<String> =
+        Interruption::of(node, None).unwrap().workloads.into_iter().map(|it| it.name).collect();
+    names.sort();
+    assert_eq!(names, ["beat", "db"]);
 }

@@ -1,0 +1,202 @@
+//! Tells what a drain or reboot has announced from a fault. Every alert and `status` ask this one predicate.
+//!
+//! A machine under maintenance may be off, along with its server. An application that the plan has said would stop may
+//! be down, including its other services and its sites. We cannot see dependencies between applications, so the failure
+//! of any other one is still a fault.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Key, Object, Timestamp,
+    drain::DrainedWorkload,
+    projects::ObjectOwner,
+    resource::{DAEMON_SETS, DEPLOYMENTS, INGRESSES, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
+    standby::StandbyStatus,
+    volume_state::VolumeState,
+};
+use copepod_controllers::{
+    nodes::reboot,
+    planned_outages::{Interruption, Maintenance},
+};
+use copepod_gateways::objects::{GRPC_ROUTES, HTTP_ROUTES};
+use copepod_problems::{AlertRule, FindingSubject};
+use copepod_store::View;
+
+use crate::{open_alerts::REPLICAS_NOT_READY, rules::top_owner, sites::BackendReader};
+
+/// The symptoms of an application that is interrupted.
+const OF_INTERRUPTIONS: [AlertRule; 7] = [
+    AlertRule::POD_PENDING,
+    AlertRule::POD_NOT_READY,
+    AlertRule::CRASH_LOOP,
+    REPLICAS_NOT_READY,
+    AlertRule::SITE_DOWN,
+    AlertRule::SITE_FAILING,
+    AlertRule::GATEWAY_ERRORS,
+];
+
+/// The drains and reboots of a cluster that are within their time limits.
+pub struct PlannedWork<'a> {
+    view: &'a View,
+    now: Timestamp,
+    /// By the name of the node.
+    machines: BTreeMap<&'a str, Maintenance>,
+    absent_servers: BTreeSet<String>,
+    costs_quorum: bool,
+    /// The applications that may be down, and the node whose maintenance is the reason.
+    interrupted: BTreeMap<Application, &'a str>,
+    /// The workloads whose pods may have to wait for such a node.
+    displaced: BTreeMap<Key, &'a str>,
+}
+
+/// A member of the Raft cluster.
+pub struct ServerAddress {
+    pub name: String,
+    /// `host:port`.
+    pub address: String,
+    pub is_voter: bool,
+}
+
+/// The objects of one project. Those without a project count as one application in each namespace.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Application {
+    namespace: String,
+    project: Option<String>,
+}
+
+impl<'a> PlannedWork<'a> {
+    pub fn of(view: &'a View, servers: &[ServerAddress], now: Timestamp) -> PlannedWork<'a> {
+        let mut work = PlannedWork {
+            view,
+            now,
+            machines: BTreeMap::new(),
+            absent_servers: BTreeSet::new(),
+            costs_quorum: false,
+            interrupted: BTreeMap::new(),
+            displaced: BTreeMap::new(),
+        };
+
+        let reboot = reboot::stored(view);
+        for node in view.objects(&NODES, None) {
+            let maintenance = Maintenance::of(node, reboot.as_ref(), now);
+            if let Some(interruption) = Interruption::of(node, reboot.as_ref()) {
+                work.add_interruption(node.key.name(), &interruption, maintenance.is_some());
+            }
+            if maintenance.is_some_and(|it| it.may_be_off) {
+                let on_machine = servers.iter().filter(|it| reboot::shares_machine(&it.name, &it.address, node));
+                work.absent_servers.extend(on_machine.map(|server| server.name.clone()));
+            }
+            work.machines.extend(maintenance.map(|it| (node.key.name(), it)));
+        }
+
+        let voters = || servers.iter().filter(|server| server.is_voter);
+        let n_absent = voters().filter(|server| work.absent_servers.contains(&server.name)).count();
+        work.costs_quorum = n_absent > 0 && 2 * n_absent >= voters().count();
+        work
+    }
+
+    /// Returns whether the planned work explains a symptom.
+    pub fn explains(&self, rule: AlertRule, object: &FindingSubject) -> bool {
+        match rule {
+            AlertRule::NODE_NOT_READY => self.may_be_off(&object.name),
+            AlertRule::SERVER_DOWN => self.absent_servers.contains(&object.name),
+            AlertRule::QUORUM_LOST => self.costs_quorum || self.absent_servers.contains(&object.name),
+            AlertRule::CANNOT_LOSE_NODE => !self.machines.is_empty(),
+            AlertRule::VOLUME_STANDBY_BEHIND => self.delays_standby(&object.key()),
+            _ => self.interrupting_node(rule, &object.key()).is_some(),
+        }
+    }
+
+    /// Returns whether the remaining servers are too few for a quorum.
+    pub fn costs_quorum(&self) -> bool {
+        self.costs_quorum
+    }
+
+    /// Returns the node whose maintenance explains a symptom of a workload or a route.
+    pub fn interrupting_node(&self, rule: AlertRule, key: &Key) -> Option<&'a str> {
+        if !OF_INTERRUPTIONS.contains(&rule) {
+            return None;
+        }
+        if let Some(node) = self.displaced.get(key).filter(|_| rule == AlertRule::POD_PENDING) {
+            return Some(node);
+        }
+        if self.interrupted.is_empty() {
+            return None;
+        }
+
+        let object = self.view.object(key)?;
+        if ![INGRESSES, HTTP_ROUTES, GRPC_ROUTES].contains(&key.resource) {
+            return self.interrupted.get(&Application::of(object)).copied();
+        }
+
+        // A route may belong to another project than its backends.
+        let mut reader = BackendReader::new(self.view, self.now);
+        let services = reader.site(object)?.backends.into_keys();
+        let mut backends = services.filter_map(|service| self.view.object(&reader.workload_of(&service)?.key()));
+        backends.find_map(|workload| self.interrupted.get(&Application::of(workload)).copied())
+    }
+
+    /// Returns `None` if the node is back in service, and only its applications are still starting.
+    pub(crate) fn maintenance_of(&self, node: &str) -> Option<Maintenance> {
+        self.machines.get(node).copied()
+    }
+
+    fn add_interruption(&mut self, node: &'a str, interruption: &Interruption, is_under_maintenance: bool) {
+        for workload in &interruption.workloads {
+            // An operator's object is not found, and its pods have no project.
+            let object = self.find(workload);
+            let without_project = || Application { namespace: workload.namespace.clone(), project: None };
+            let application = object.map_or_else(without_project, Application::of);
+
+            if interruption.outage.explains(self.now) || self.awaits_restart(&application, interruption) {
+                self.interrupted.insert(application, node);
+            }
+            if is_under_maintenance {
+                self.displaced.extend(object.map(|object| (object.key.clone(), node)));
+            }
+        }
+    }
+
+    /// Returns whether a container of the application crashed during the outage, and has not been tried since.
+    fn awaits_restart(&self, application: &Application, interruption: &Interruption) -> bool {
+        let pods = self.view.objects(&PODS, Some(&application.namespace));
+        let mut restarted = pods.filter(|pod| !pod.facts().is_ready && pod.facts().restarts > 0);
+
+        interruption.may_delay_restarts(self.now)
+            && restarted.any(|pod| {
+                Application::of(top_owner(self.view, pod)) == *application
+                    && pod.decoded().is_ok_and(|pod| interruption.outage.explains_crashes(&pod, self.now))
+            })
+    }
+
+    fn find(&self, workload: &DrainedWorkload) -> Option<&'a Object> {
+        let keys = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, REPLICA_SETS]
+            .map(|resource| Key::new(resource, workload.namespace.as_str(), workload.name.as_str()));
+        let mut namesakes = keys.iter().filter_map(|key| self.view.object(key));
+        namesakes.find(|object| object.meta.uid == workload.uid).map(|object| &**object)
+    }
+
+    fn may_be_off(&self, node: &str) -> bool {
+        self.machines.get(node).is_some_and(|maintenance| maintenance.may_be_off)
+    }
+
+    /// Returns whether the volume of a PVC or its standby is on a machine that may be off.
+    fn delays_standby(&self, claim: &Key) -> bool {
+        let volume = self.view.bound_volume(claim.namespace(), claim.name());
+        let source = volume.as_ref().and_then(|volume| VolumeState::of(volume, None));
+        let Some(standby) = self.view.object(claim).and_then(|claim| StandbyStatus::of(claim)) else { return false };
+
+        let mut nodes = source.map(|state| state.node).into_iter().chain(standby.node.as_deref());
+        !standby.reason.doubts_source() && nodes.any(|node| self.may_be_off(node))
+    }
+}
+
+impl Application {
+    fn of(object: &Object) -> Application {
+        let project = ObjectOwner::of(object).map(|owner| owner.project());
+        Application { namespace: object.key.namespace().to_owned(), project }
+    }
+}
