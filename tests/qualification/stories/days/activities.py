@@ -31,12 +31,15 @@ PROJECT = ("--project-name", "shop", *IN_PRODUCTION)
 
 MACHINES_MAX = 5
 
+STATUS_PAUSE_SECONDS = 2
+
 # A local cluster has addresses for so many servers, including retired ones.
 LAB_SERVERS_MAX = 7
 
 
 def open_shop(team: Team) -> None:
     add_users(team)
+    team.run(ADA, "alerts", "add-receiver", "inbox", f"{team.customers.url}/alerts", "--format", "webhook")
     for name in ("web", "db", "tools"):
         team.push(CI, team.shop.image(name, FIRST_VERSION), FIRST_VERSION)
     if team.shop.is_compose:
@@ -48,12 +51,31 @@ def open_shop(team: Team) -> None:
     for node in team.site.nodes():
         wait_for_address(team, node)
     team.customers.begin()
+    team.customers.loops.append(team.customers.threads.submit(watch_status, team))
     team.wait_until_served()
     if team.shop.first_replicas != team.replicas:
         scale_to(team, BEN, team.shop.first_replicas)
 
     (team.files / "password").write_text(secrets.token_hex(16))
     team.run(ADA, "backup", "schedule", "regular", *team.repository, "--cron", "*/2 * * * *")
+    team.record.backups_scheduled = time.time()
+
+
+def watch_status(team: Team) -> None:
+    """Asks for the status until the day ends. A server that is just being retired may give none."""
+    while not team.customers.stopped.wait(STATUS_PAUSE_SECONDS):
+        output = team.shell.ask(team.command(ADA, "status", "-o", "json")).output
+        if not output:
+            continue
+
+        status = json.loads(output)
+        team.record.statuses.append(time.time())
+        if status["verdict"] == "critical":
+            names = [problem["name"] for problem in status["problems"] if problem["severity"] == "critical"]
+            name = names[0] if names else "no quorum"
+            team.record.alarms.append(
+                rules.Alarm(time.time(), "a critical status", name, json.dumps(status["problems"]))
+            )
 
 
 def add_users(team: Team) -> None:

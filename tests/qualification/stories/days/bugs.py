@@ -117,4 +117,17 @@ PLANTED_BUGS = (
         'if again plan; then "$REAL" "$@" 2>&1 | grep -v shop/db; exit 0; fi',
     ),
     planted("scale-fails", rules.COMMANDS, "`scale` fails", ["scale"], "if again scale; then exit 1; fi"),
+    planted(
+        "scale-starts-failing-job",
+        rules.ALARMS,
+        "an alert reports KubeJobFailed",
+        ["scale"],
+        # The Job misses its deadline, whatever becomes of its pod.
+        """
+        if again scale; then
+            admin create job late --image copepod.local/none:1
+            admin patch job/late -p '{"spec": {"activeDeadlineSeconds": 1}}' && sleep 20
+        fi
+        """,
+    ),
 )

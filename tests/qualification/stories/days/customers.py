@@ -1,9 +1,10 @@
-"""Sends requests to the applications and receives the reports of jobs. No request is retried, and each is recorded."""
+"""Sends requests to the applications and receives alerts and the reports of jobs. No request is retried."""
 
 import hashlib
 import http.client
 import http.server
 import itertools
+import json
 import secrets
 import socket
 import threading
@@ -15,7 +16,7 @@ from contextlib import closing
 from qualification.stories import clients
 from qualification.stories.application import DATABASE_PORT, HOST
 from qualification.stories.days.ledger import LEDGER
-from qualification.stories.days.rules import SERVICES, Answer, FailedRequest, Record, scheduled_minute
+from qualification.stories.days.rules import SERVICES, Alarm, Answer, FailedRequest, Record, scheduled_minute
 from qualification.stories.days.shop import PAGE_PORT, PRODUCTION, PUBLISHED_PORTS
 from qualification.stories.machines import Machine
 
@@ -166,7 +167,16 @@ def inbox_of(record: Record) -> type[http.server.BaseHTTPRequestHandler]:
             # A run of the cron job keeps the version that was released when the run was due.
             began = scheduled_minute(process) * 60 if job == "report" else now
             record.answers.append(Answer(job, began, now, version, process))
+            self.accept()
 
+        def do_POST(self) -> None:
+            for alert in json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]:
+                if alert["status"] == "firing":
+                    description = f"{alert['labels']} {alert['annotations']}"
+                    record.alarms.append(Alarm(time.time(), "an alert", alert["labels"]["alertname"], description))
+            self.accept()
+
+        def accept(self) -> None:
             self.send_response(200)
             self.send_header("Content-Length", "0")
             self.end_headers()

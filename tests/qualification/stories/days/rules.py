@@ -11,18 +11,20 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import groupby
 
+from qualification.stories.alert_rules import DELIVERY_SECONDS
 from qualification.stories.days.ledger import LEDGER
 from qualification.stories.days.shop import PRODUCTION, Rollout
 from qualification.stories.scene import Violation
 from qualification.stories.tally import Check
 
-ROWS, JOBS, VERSIONS, REQUESTS, COMMANDS = range(6, 11)
+ROWS, JOBS, VERSIONS, REQUESTS, COMMANDS, ALARMS = range(6, 12)
 TITLES = {
     ROWS: "no row is lost",
     JOBS: "no job runs twice or is cut short",
     VERSIONS: "the running version is the released one",
     REQUESTS: "requests fail only in an announced and necessary downtime",
     COMMANDS: "every command succeeds",
+    ALARMS: "no alert fires and no status is critical while nothing is wrong",
 }
 
 KEPT_ROWS = Check(ROWS, "rows that production had to keep")
@@ -37,6 +39,8 @@ OWED_REQUESTS = Check(REQUESTS, "requests that had to succeed")
 DOWNTIMES = Check(REQUESTS, "downtimes that had to be announced and necessary")
 DOWNLOAD_REQUESTS = Check(REQUESTS, "requests that had to succeed while a new image was downloaded")
 OWED_COMMANDS = Check(COMMANDS, "commands that had to succeed")
+CALM_STATUSES = Check(ALARMS, "statuses that could not be critical")
+CALM_DOWNTIMES = Check(ALARMS, "of these, statuses during an announced downtime")
 CHECKS = (
     KEPT_ROWS,
     RESTORED_ROWS,
@@ -50,6 +54,8 @@ CHECKS = (
     DOWNTIMES,
     DOWNLOAD_REQUESTS,
     OWED_COMMANDS,
+    CALM_STATUSES,
+    CALM_DOWNTIMES,
 )
 
 # The services that get requests.
@@ -85,6 +91,17 @@ class FailedRequest:
     began: float
     ended: float
     error: str
+
+
+@dataclass(frozen=True)
+class Alarm:
+    """An alert that reached the receiver, or a critical problem in the status."""
+
+    at: float
+    # "an alert" or "a critical status".
+    source: str
+    name: str
+    description: str
 
 
 @dataclass
@@ -130,6 +147,10 @@ class Record:
     failures: list[FailedRequest] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
     downloads: list[Download] = field(default_factory=list)
+    alarms: list[Alarm] = field(default_factory=list)
+    # When `status` gave a verdict, and when the team scheduled its backups.
+    statuses: list[float] = field(default_factory=list)
+    backups_scheduled: float = math.inf
 
 
 def announced_downtime(plan: str) -> Set[str]:
@@ -259,6 +280,18 @@ def early_stops(record: Record, zero: float) -> Iterator[Violation]:
             yield Violation(REQUESTS, f"{download.service} stops before its new image has arrived", details)
 
 
+def false_alarms(record: Record, zero: float) -> Iterator[Violation]:
+    """The only thing that is wrong on an ordinary day is that the set-up has volumes before it has backups."""
+    first: dict[tuple[str, str], Alarm] = {}
+    for alarm in record.alarms:
+        if alarm.name != "VolumeNotBackedUp" or alarm.at > record.backups_scheduled + DELIVERY_SECONDS:
+            first.setdefault((alarm.source, alarm.name), alarm)
+
+    for alarm in first.values():
+        details = f"at {alarm.at - zero:.1f} s: {alarm.description}"
+        yield Violation(ALARMS, f"{alarm.source} reports {alarm.name}", details)
+
+
 def span(requests: Sequence[Answer | FailedRequest], zero: float) -> str:
     return f"{len(requests)} times from {requests[0].began - zero:.1f} s to {requests[-1].ended - zero:.1f} s"
 
@@ -271,6 +304,7 @@ def judge(record: Record, zero: float) -> list[Violation]:
         *wrong_versions(record, zero),
         *failed_requests(record, zero),
         *early_stops(record, zero),
+        *false_alarms(record, zero),
     ]
 
 
@@ -290,4 +324,8 @@ def exercised(record: Record) -> dict[Check, int]:
         VERSIONED_ANSWERS: sum(len(valid_versions(changes, answer)) == 1 for answer in updated),
         OWED_REQUESTS: sum(not any(change.permits_failure(it) for change in changes) for it in requests),
         DOWNTIMES: sum(any(map(change.overlaps, record.failures)) for change in changes),
+        CALM_STATUSES: len(record.statuses),
+        CALM_DOWNTIMES: sum(
+            any(it.announced and it.began <= at <= it.ended for it in changes) for at in record.statuses
+        ),
     }

@@ -3,7 +3,7 @@
 import unittest
 
 from qualification.stories.days import kind, rules, shop
-from qualification.stories.days.rules import Answer, Change, Download, FailedRequest, Record
+from qualification.stories.days.rules import Alarm, Answer, Change, Download, FailedRequest, Record
 from qualification.stories.days.shop import Rollout
 
 FIRST = Change("set-up", 0, 1, dict.fromkeys(("web", "beat", "report", "migrate"), "v0"), reopened=1)
@@ -26,6 +26,18 @@ class Rules(unittest.TestCase):
         self.assertEqual(kinds(reports("report", "report-1-a", "report-2-b")), [])
         self.assertEqual(kinds(reports("report", "report-1-a", "report-1-b")), ["the job report runs twice"])
         self.assertEqual(kinds(reports("migrate", "a", "b")), ["the job migrate runs twice"])
+
+    def test_only_volumes_without_a_backup_schedule_may_raise_an_alarm(self) -> None:
+        def judged(alarm: Alarm) -> list[str]:
+            return kinds(Record(alarms=[alarm, alarm], backups_scheduled=100))
+
+        self.assertEqual(judged(Alarm(90, "an alert", "VolumeNotBackedUp", "")), [])
+        self.assertEqual(
+            judged(Alarm(200, "an alert", "VolumeNotBackedUp", "")), ["an alert reports VolumeNotBackedUp"]
+        )
+        self.assertEqual(
+            judged(Alarm(90, "a critical status", "ServerDown", "")), ["a critical status reports ServerDown"]
+        )
 
     def test_schedulers_do_not_overlap(self) -> None:
         self.assertEqual(kinds(reports("beat", "a", "a", "b", "b")), [])
