@@ -104,8 +104,13 @@ impl ClusterAlerts {
         // These are of an earlier term.
         self.hub.take_route_traffic(TrafficReader::Alerts);
         loop {
-            // A disk can fill up within seconds, so it cuts the usual part of the pause short.
-            let _ = tokio::time::timeout(INTERVAL, self.disks.until_short()).await;
+            tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => (),
+                // A disk can fill up within seconds.
+                () = self.disks.until_short() => (),
+                // `status` waits for this evaluation.
+                () = measured.until_first_round() => (),
+            }
             notifier.wait(pause - INTERVAL).await;
             let refusing_webhooks = self.refusing_webhooks().await;
             let _ = tokio::time::timeout(INTERVAL, self.outages.record(&*self.store, renewed)).await;

@@ -191,8 +191,7 @@ impl DiskWatch {
     }
 
     async fn keep_polling(&self, store: &dyn ClusterStore) {
-        // Agents need a moment to find a new leader.
-        let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL, INTERVAL);
+        let mut rounds = tokio::time::interval(INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
         loop {

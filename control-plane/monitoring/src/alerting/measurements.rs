@@ -1,7 +1,8 @@
 //! Symptoms that are too costly to look for every few seconds: full volumes, and certificates.
 //!
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
-//! round takes longer in a large one.
+//! round takes longer in a large one. A new leader begins at once, because `status` has no verdict until the first round
+//! has finished. A request to a node waits for that node to reconnect.
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +23,7 @@ use copepod_apiserver::{Tunnels, own_requests::get_from_node};
 use copepod_base::{disk::DiskPolicy, lock, task};
 use copepod_diagnosis::FindingSubject;
 use copepod_store::ClusterStore;
+use tokio::sync::Notify;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_BETWEEN_NODES: Duration = Duration::from_millis(100);
@@ -31,6 +33,7 @@ pub struct MeasuredSymptoms {
     /// Those of certificates have the empty name.
     by_node: Mutex<BTreeMap<String, Vec<Symptom>>>,
     has_finished_round: AtomicBool,
+    first_round: Notify,
 }
 
 impl MeasuredSymptoms {
@@ -38,12 +41,17 @@ impl MeasuredSymptoms {
         self.has_finished_round.load(Ordering::Acquire)
     }
 
+    /// Returns only once, when the first round has finished.
+    pub async fn until_first_round(&self) {
+        self.first_round.notified().await;
+    }
+
     pub fn current(&self) -> Vec<Symptom> {
         lock(&self.by_node).values().flatten().cloned().collect()
     }
 
     pub async fn run(&self, store: &dyn ClusterStore, tunnels: &dyn Tunnels) {
-        let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL / 4, INTERVAL);
+        let mut rounds = tokio::time::interval(INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             rounds.tick().await;
@@ -66,7 +74,9 @@ impl MeasuredSymptoms {
                 }
                 tokio::time::sleep(PAUSE_BETWEEN_NODES).await;
             }
-            self.has_finished_round.store(true, Ordering::Release);
+            if !self.has_finished_round.swap(true, Ordering::AcqRel) {
+                self.first_round.notify_one();
+            }
         }
     }
 }
