@@ -30,6 +30,7 @@ rules! {
     NODE_NOT_READY: "KubeNodeNotReady" Critical 60,
     NODE_PRESSURE: "KubeNodePressure" Warning 60,
     NODE_DEGRADED: "NodeDegraded" Warning 120,
+    NODE_DISK_FAILING: "NodeDiskFailing" Critical 10,
     REBOOT_STOPPED: "RebootStopped" Critical 0,
     NODE_DISK_FILLING: "NodeFilesystemAlmostOutOfSpace" Warning 0,
     CANNOT_LOSE_NODE: "CannotLoseNode" Warning 600,

@@ -16,6 +16,9 @@ pub struct StatusOverview {
     pub partial: bool,
     pub servers: Option<ReadyCount>,
     pub nodes: Option<ReadyCount>,
+    /// The names of the cordoned nodes. A cordon is no problem.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cordoned: Vec<String>,
     pub backups: Option<Vec<ScheduleOverview>>,
     /// Whether the cluster would survive the loss of any one machine.
     pub machine_loss: Option<String>,

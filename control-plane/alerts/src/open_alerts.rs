@@ -13,15 +13,16 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ledger::{self, AlertLedger},
     planned_work::PlannedWork,
-    rules::Symptom,
+    rules::{Symptom, TAKES_NO_PODS},
 };
 
 /// For how many seconds a symptom may be part of normal work, such as a rollout, before it is listed.
 pub(crate) const PATIENCE_SECONDS: i64 = 20;
 
 /// These symptoms are never part of normal work, so they are listed immediately.
-const NEVER_NORMAL: [AlertRule; 6] = [
+const NEVER_NORMAL: [AlertRule; 7] = [
     AlertRule::NODE_NOT_READY,
+    TAKES_NO_PODS,
     AlertRule::SERVER_DOWN,
     AlertRule::QUORUM_LOST,
     AlertRule::CRASH_LOOP,

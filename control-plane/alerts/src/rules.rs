@@ -17,7 +17,10 @@ use copepod_api::{
         batch::v1::Job,
         core::v1::{ConfigMap, ContainerStatus, Node, Pod},
     },
-    node::ports::{NodePortConflict, NodePortReport},
+    node::{
+        cloud_provider::UNINITIALIZED_TAINT,
+        ports::{NodePortConflict, NodePortReport},
+    },
     pod::{
         obstacles::{self, StartObstacle},
         status,
@@ -28,7 +31,8 @@ use copepod_api::{
 };
 use copepod_controllers::services::certificates;
 use copepod_diagnosis::{
-    INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
+    DISK_FAILING, INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
+    keeps_pods_away,
 };
 use copepod_problems::{AlertRule, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
@@ -41,6 +45,9 @@ const RECENT: SignedDuration = SignedDuration::from_mins(10);
 
 /// This cause of `NodeDegraded` has a shorter wait, because the node has already tested its name servers several times.
 const NO_NAME_SERVER: AlertRule = AlertRule { wait: 15, ..AlertRule::NODE_DEGRADED };
+
+/// This cause of `NodeDegraded` is listed at once, because nothing can be deployed to the node.
+pub(crate) const TAKES_NO_PODS: AlertRule = AlertRule { wait: 60, ..AlertRule::NODE_DEGRADED };
 
 /// Something that is wrong at this moment.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,6 +99,9 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
         let mut conditions = status.and_then(|status| status.conditions).into_iter().flatten();
         if node.node_facts().health == NodeReadiness::Ready {
             found.extend(port_conflict(node));
+            if node.node_facts().taints.iter().any(|taint| taint.key == UNINITIALIZED_TAINT) {
+                found.push(Symptom::of(AlertRule::NODE_DEGRADED, node));
+            }
             for unhealthy in conditions.filter(|it| {
                 is_unhealthy("Node", &it.type_, &it.status)
                     || it.reason.as_deref().is_some_and(|reason| PODS_UNREACHABLE.contains(&reason))
@@ -102,6 +112,10 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
                         let message = unhealthy.message.unwrap_or_default();
                         Symptom::new(AlertRule::INTERNAL_ERROR, FindingSubject::of(node), message, REPORT_BUG)
                     }
+                    _ if unhealthy.reason.as_deref() == Some(DISK_FAILING) => {
+                        Symptom::of(AlertRule::NODE_DISK_FAILING, node)
+                    }
+                    type_ if keeps_pods_away(type_, &unhealthy.status) => Symptom::of(TAKES_NO_PODS, node),
                     type_ if type_.ends_with("Pressure") => Symptom::of(AlertRule::NODE_PRESSURE, node),
                     _ if unhealthy.reason.as_deref() == Some(NAME_SERVERS_DOWN) => Symptom::of(NO_NAME_SERVER, node),
                     _ => Symptom::of(AlertRule::NODE_DEGRADED, node),

@@ -13,6 +13,7 @@ use copepod_api::{
     json::{at, text_at},
     resource::{BACKUP_SCHEDULES, NAMESPACES, NODES, PODS},
 };
+use copepod_controllers::nodes::drain::has_cordon_taint;
 use copepod_problems::{
     AlertSeverity, ReadyCount, RebootRecord, ScheduleOverview, StatusOverview, StatusProblem, StatusVerdict,
 };
@@ -51,6 +52,7 @@ impl<'a> StatusQuestion<'a> {
             unchecked,
             partial: !may_list_pods || !self.sees_machines(),
             nodes: self.sees_machines().then(|| ready_nodes(self.view)),
+            cordoned: if self.sees_machines() { cordoned_nodes(self.view) } else { Vec::new() },
             reboot: reboot_progress(self.view).filter(|_| self.sees_machines()),
             backups: self.may_list(BACKUP_SCHEDULES, "").then(|| schedules(self.view)),
             applications: applications::all(self, &workloads, &entrances, &problems),
@@ -100,6 +102,10 @@ fn reboot_progress(view: &View) -> Option<String> {
 fn ready_nodes(view: &View) -> ReadyCount {
     let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready).count();
     ReadyCount { ready, total: view.count(&NODES) }
+}
+
+fn cordoned_nodes(view: &View) -> Vec<String> {
+    view.objects(&NODES, None).filter(|node| has_cordon_taint(node)).map(|node| node.key.name().to_owned()).collect()
 }
 
 fn schedules(view: &View) -> Vec<ScheduleOverview> {

@@ -13,7 +13,7 @@ mod fixture;
 pub mod gateways;
 mod hash;
 mod int_or_percent;
-mod node_addresses;
+pub mod node_addresses;
 mod node_ports;
 pub mod nodes;
 pub mod planned_outages;

@@ -20,7 +20,7 @@ use copepod_upgrades::BuildInfo;
 
 use crate::{
     inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG},
-    refused_nodes, restores,
+    refused_nodes, restores, visitors,
 };
 
 /// Conditions that should hold, of built-in kinds, of those that follow Kubernetes' conventions, and of gateways.
@@ -65,6 +65,14 @@ pub const PODS_UNREACHABLE: [&str; 2] = [ROUTES_BROKEN, PEERS_UNREACHABLE];
 /// The reason of a node's `NetworkUnavailable` while its machine's name servers are down. The status is `Unknown` too.
 pub const NAME_SERVERS_DOWN: &str = "NameServersDown";
 
+/// The reason of a node's `DiskPressure` if its disk returns errors, however much space it has.
+pub const DISK_FAILING: &str = "DiskFailing";
+
+/// Returns whether this condition keeps all new pods away from a node that is Ready.
+pub fn keeps_pods_away(type_: &str, status: &str) -> bool {
+    status == "True" && ["NetworkUnavailable", "AssignmentsNotApplied", PODS_CANNOT_START].contains(&type_)
+}
+
 /// Whether a condition of an object of this kind is not as it should be.
 pub fn is_unhealthy(kind: &str, type_: &str, status: &str) -> bool {
     match WANTED.contains(&type_) {
@@ -96,13 +104,16 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             own => inquiry.without_other_namespaces(message, own),
         };
         let state = match status {
+            _ if kind == "Node" && keeps_pods_away(type_, status) => format!("it takes no new pods: {type_}"),
             "True" => type_.to_owned(),
             "False" => format!("not {type_}"),
             _ => format!("not known to be {type_}"),
         };
         let sentence = match (reason, message.as_str()) {
             ("", "") => state,
-            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE | NAME_SERVERS_DOWN, message) => message.to_owned(),
+            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE | NAME_SERVERS_DOWN | DISK_FAILING, message) => {
+                message.to_owned()
+            }
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
@@ -125,8 +136,15 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             "" => object.key.name().to_owned(),
             namespace => format!("{} -n {namespace}", object.key.name()),
         };
+        if cause == Cause::NodeNotReady && status == "Unknown" {
+            visitors::add_failing_address(inquiry.view, object, &mut finding);
+        }
         if cause == Cause::NodeNotReady {
             finding.cures.extend(refused_version_cure(object, inquiry.view.level()));
+        }
+        if kind == "Node" && reason == DISK_FAILING {
+            let replace = "replace the machine or its disk, and see its kernel log for details";
+            finding.cures.extend([replace.to_owned(), lost_node_cure(inquiry, &name)]);
         }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         if cause == Cause::NodeNotReady && reason != TRIAL_FAILED {
@@ -224,6 +242,10 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             (Cause::NodeUnhealthy, "check the name servers in the node's /etc/resolv.conf, or add one that works")
         }
         ("Node", INTERNAL_ERROR, _) => (Cause::InternalError, REPORT_BUG),
+        ("Node", "DiskPressure", DISK_FAILING) => (Cause::NodeUnhealthy, ""),
+        ("Node", "DiskPressure", "AssignmentsNotStored") => {
+            (Cause::NodeUnhealthy, "fix that error on the node; `copepod top disks` shows whether its disk is full")
+        }
         ("Node", "DiskPressure", _) => {
             (Cause::NodeUnhealthy, "free disk space on the node; writes fail when none is left")
         }

@@ -31,21 +31,23 @@ mod split_volumes;
 mod standbys;
 #[cfg(test)]
 mod tests;
+mod visitors;
 mod volume_operations;
 mod workloads;
 
 use copepod_api::{
-    Key, NodeReadiness, Object, Timestamp, events,
+    Key, NodeReadiness, Object, Timestamp, drain, events,
     k8s_openapi::api::{core::v1::Event, policy::v1::PodDisruptionBudget},
     persistent_volumes::PVC_PROTECTION_FINALIZER,
     resource::{NAMESPACES, NODES, POD_DISRUPTION_BUDGETS},
 };
+use copepod_controllers::nodes::drain::has_cordon_taint;
 use copepod_store::View;
 use serde_json::json;
 
 pub use backup_protection::is_backed_up_only_locally;
 pub use commands::patch_command;
-pub use conditions::{NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy};
+pub use conditions::{DISK_FAILING, NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy, keeps_pods_away};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
@@ -89,6 +91,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
         ("", "nodes") => {
             explain_other(&mut inquiry, object);
             inquiry.findings.extend(reboots::finding(view, object));
+            inquiry.findings.extend(cordon_remark(object));
             evictions::explain(&mut inquiry, object);
         }
         ("copepod.io", "releases") => releases::explain(&mut inquiry, object),
@@ -128,6 +131,16 @@ fn explain_other(inquiry: &mut Inquiry<'_>, object: &Object) {
             inquiry.findings.push(Finding { past, ..Finding::new(Cause::Warning, object, message) });
         }
     }
+}
+
+/// The drain controller reports the cordon of a drain.
+fn cordon_remark(node: &Object) -> Option<Finding> {
+    if !has_cordon_taint(node) || drain::is_requested(&node.meta) {
+        return None;
+    }
+
+    let remark = format!("it is cordoned, so it gets no new pods until you run `copepod uncordon {}`", node.key.name());
+    Some(Finding::new(Cause::Remark, node, remark))
 }
 
 fn blocking_budget(object: &Object, budget: PodDisruptionBudget) -> Option<Finding> {

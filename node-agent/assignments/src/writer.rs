@@ -145,11 +145,13 @@ impl Assignments {
                 let now = Instant::now();
                 let at = NextWrites { endpoints: now + took, rest: now + took.max(PEERS_PAUSE) };
                 *lock(&self.writes_at) = at;
-                self.conditions.succeeded(AgentWork::StoreAssignments, Timestamp::now());
+                for work in [AgentWork::UseDisk, AgentWork::StoreAssignments] {
+                    self.conditions.succeeded(work, Timestamp::now());
+                }
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to write the node's assignments to disk; they apply, will retry");
-                self.conditions.failed(AgentWork::StoreAssignments, &error.to_string(), Timestamp::now());
+                self.conditions.failed(AgentWork::of_write_error(&error), &error.to_string(), Timestamp::now());
                 let again = Instant::now() + WRITE_AGAIN;
                 *lock(&self.writes_at) = NextWrites { endpoints: again, rest: again };
                 self.unwritten.notify_one();

@@ -236,6 +236,8 @@ impl NodeConditions {
 
 #[cfg(test)]
 mod tests {
+    use nix::errno::Errno;
+
     use super::*;
 
     #[test]
@@ -261,10 +263,14 @@ mod tests {
     #[test]
     fn work_that_fails_for_thirty_seconds_is_a_condition_until_it_succeeds() {
         let at = |second: i64| Timestamp::from_second(second).unwrap();
+        let failed_write = |code: Errno| AgentWork::of_write_error(&code.into());
         for (work, place, kind, reason) in [
             (AgentWork::ApplyAssignments, 3, NETWORK, "AssignmentsNotApplied"),
             (AgentWork::ApplyNetworkRules, 3, NETWORK, "NetworkRulesNotApplied"),
-            (AgentWork::StoreAssignments, 1, "DiskPressure", "AssignmentsNotStored"),
+            (failed_write(Errno::ENOSPC), 1, "DiskPressure", "AssignmentsNotStored"),
+            (failed_write(Errno::EMFILE), 1, "DiskPressure", "AssignmentsNotStored"),
+            (failed_write(Errno::EIO), 1, "DiskPressure", "DiskFailing"),
+            (failed_write(Errno::EROFS), 1, "DiskPressure", "DiskFailing"),
         ] {
             let conditions = NodeConditions::new(at(0));
             conditions.failed(work, "once", at(1));

@@ -3,12 +3,16 @@
 //!
 //! Only Kubernetes' own conditions are used. Servers of every version take these from an agent and taint the node.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, io};
 
 use copepod_api::{Timestamp, time::SignedDuration};
+use nix::errno::Errno;
 
 /// Long enough for a change of leader or a restart of the firewall, short enough to strand few pods.
 const STALL_MAX: SignedDuration = SignedDuration::from_secs(30);
+
+/// The errors of a device that is broken or gone, and of a file system that is damaged or has become read-only.
+const DISK_ERRORS: [Errno; 5] = [Errno::EIO, Errno::ENXIO, Errno::ENODEV, Errno::EUCLEAN, Errno::EROFS];
 
 /// If several are shown in the same condition, the first wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,10 +22,18 @@ pub enum AgentWork {
     /// Network rules come with the assignments, so they are outdated too.
     ApplyAssignments,
     ApplyNetworkRules,
+    /// Assignments are not stored because the disk itself fails.
+    UseDisk,
     StoreAssignments,
 }
 
 impl AgentWork {
+    /// Returns the work that has failed if a write to the data directory ends with this error.
+    pub fn of_write_error(error: &io::Error) -> AgentWork {
+        let is_of_disk = error.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&Errno::from_raw(code)));
+        if is_of_disk { AgentWork::UseDisk } else { AgentWork::StoreAssignments }
+    }
+
     /// The type of the condition, its reason, and the start of its message.
     fn condition(self) -> (&'static str, &'static str, &'static str) {
         match self {
@@ -31,6 +43,9 @@ impl AgentWork {
             }
             AgentWork::ApplyNetworkRules => {
                 ("NetworkUnavailable", "NetworkRulesNotApplied", "the agent cannot apply Services and NetworkPolicies")
+            }
+            AgentWork::UseDisk => {
+                ("DiskPressure", "DiskFailing", "the disk with the agent's data directory is failing")
             }
             AgentWork::StoreAssignments => {
                 ("DiskPressure", "AssignmentsNotStored", "the agent cannot write to its data directory")

@@ -263,3 +263,72 @@ fn a_missing_backup_is_reported_by_either_the_diagnosis_or_the_alert() {
         assert_eq!(repeats_diagnosis(alert, &view), is_diagnosed);
     }
 }
+
+fn ready_node_with(condition: serde_json::Value) -> View {
+    let node = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}, condition]}});
+    View::restore(Revision(1), at(0), [object("Node", "n1", node)])
+}
+
+#[test]
+fn a_failing_disk_is_critical_and_is_to_be_replaced() {
+    let message = "the disk is failing: Input/output error";
+    let view =
+        ready_node_with(json!({"type": "DiskPressure", "status": "True", "reason": "DiskFailing", "message": message}));
+
+    let status = after(10, &view);
+    assert_eq!((names(&status), status.verdict), (vec![vec!["NodeDiskFailing"]], StatusVerdict::Critical));
+
+    let problem = &status.problems[0];
+    assert_eq!(problem.message, message);
+    assert!(problem.cure.starts_with("replace the machine") && !problem.cure.contains("free"), "{problem:?}");
+}
+
+#[test]
+fn a_node_that_takes_no_pods_is_a_problem_from_the_first_second() {
+    for type_ in ["NetworkUnavailable", "PodsCannotStart", "AssignmentsNotApplied"] {
+        let status = after(0, &ready_node_with(json!({"type": type_, "status": "True", "message": "the cause"})));
+
+        assert_eq!(names(&status), [["NodeDegraded"]]);
+        assert_eq!(status.problems[0].message, format!("it takes no new pods: {type_}: the cause"));
+    }
+}
+
+#[test]
+fn a_cordoned_node_is_shown_but_is_no_problem() {
+    let taint = json!({"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"});
+    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    let cordoned = object("Node", "n2", json!({"spec": {"unschedulable": true, "taints": [taint]}, "status": ready}));
+
+    let status = after(600, &View::restore(Revision(1), at(0), [node("n1", "True"), cordoned]));
+    assert_eq!((status.cordoned, status.verdict), (vec!["n2".to_owned()], StatusVerdict::Ok));
+}
+
+#[test]
+fn a_dead_node_fails_requests_only_if_visitors_can_use_its_address() {
+    let node = |name: &str, readiness: &str, address: &str, labels: serde_json::Value| {
+        let addresses = json!([{"type": "InternalIP", "address": address}]);
+        let status = json!({"conditions": [{"type": "Ready", "status": readiness}], "addresses": addresses});
+        object("Node", name, json!({"metadata": {"labels": labels}, "status": status}))
+    };
+    let excluded = json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""});
+
+    for (kind, published, labels, is_mentioned) in [
+        ("Ingress.networking.k8s.io", "192.0.2.1", json!({}), true),
+        ("Service", "192.0.2.1", json!({}), true),
+        ("Ingress.networking.k8s.io", "192.0.2.1", excluded, false),
+        // This address is from a pool.
+        ("Ingress.networking.k8s.io", "192.0.2.100", json!({}), false),
+    ] {
+        let site = object(kind, "site", json!({"status": {"loadBalancer": {"ingress": [{"ip": published}]}}}));
+        let objects = [node("n1", "True", "192.0.2.1", json!({})), node("n2", "Unknown", "192.0.2.2", labels), site];
+        let view = View::restore(Revision(1), at(0), objects);
+
+        let mut ledger = AlertLedger::default();
+        for second in [0, 60] {
+            observe(&mut ledger, &view, second);
+        }
+        let alert = &ledger.alerts[0];
+        assert_eq!(alert.message.contains("requests to 192.0.2.2 fail"), is_mentioned, "{alert:?}");
+        assert_eq!(alert.cure.contains("DNS"), is_mentioned, "{alert:?}");
+    }
+}

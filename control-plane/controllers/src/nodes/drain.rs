@@ -189,6 +189,6 @@ fn has_annotations(node: &Object) -> bool {
     drain::is_requested(&node.meta) || node.meta.annotations.contains_key(STATUS_ANNOTATION)
 }
 
-fn has_cordon_taint(node: &Object) -> bool {
+pub fn has_cordon_taint(node: &Object) -> bool {
     node.node_facts().taints.iter().any(|taint| taint.key == CORDON_TAINT)
 }

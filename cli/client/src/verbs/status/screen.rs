@@ -14,6 +14,8 @@ const RESERVED_ROWS: usize = 4;
 /// The rows that problems leave for the table of applications, if they can.
 const TABLE_ROWS_MIN: usize = 5;
 
+const CORDONED_SHOWN_MAX: usize = 5;
+
 /// The size of a terminal. It wraps long lines, so URLs and commands stay intact but take more rows.
 #[derive(Clone, Copy)]
 pub(super) struct Screen {
@@ -109,6 +111,9 @@ fn heading(cluster: &str, overview: &StatusOverview, now: Timestamp) -> Vec<Stri
     if let Some((servers, nodes)) = overview.servers.zip(overview.nodes) {
         let servers = format!("{} of {}", servers.ready, counted(servers.total, "server"));
         lines.push(format!("Machines:  {servers} and {} of {} ready", nodes.ready, counted(nodes.total, "node")));
+    }
+    if !overview.cordoned.is_empty() {
+        lines.push(format!("Cordoned:  {}", abridged(&overview.cordoned, CORDONED_SHOWN_MAX)));
     }
 
     lines.extend(overview.reboot.iter().map(|progress| format!("Reboot:    {}", plain(progress))));
@@ -270,6 +275,16 @@ mod tests {
         let text = render("prod", &overview(50, 9), None, Timestamp::UNIX_EPOCH).join("\n");
         assert_eq!(text.matches("blog").count(), 50);
         assert_eq!(text.matches("long").count(), 9 * 200);
+    }
+
+    #[test]
+    fn cordoned_nodes_are_shown_only_if_there_are_some() {
+        let mut overview = overview(1, 0);
+        let text = |overview: &StatusOverview| render("prod", overview, None, Timestamp::UNIX_EPOCH).join("\n");
+        assert!(!text(&overview).contains("Cordoned"));
+
+        overview.cordoned = vec!["n2".to_owned(), "n3".to_owned()];
+        assert!(text(&overview).contains("\nCordoned:  n2, n3\n"), "{}", text(&overview));
     }
 
     #[test]

@@ -184,7 +184,7 @@ fn state(node: &Value) -> String {
     for condition in list_at(node, "status.conditions").iter().filter(|condition| condition["status"] == "True") {
         let kind = find_text(condition, "type").unwrap_or_default();
         if ["AddressConflict", "AssignmentsNotApplied", "NetworkUnavailable", PODS_CANNOT_START].contains(&kind)
-            || condition["reason"] == "AssignmentsNotStored"
+            || matches!(find_text(condition, "reason"), Some("AssignmentsNotStored" | "DiskFailing"))
         {
             state = format!("{state},{kind}");
         }
