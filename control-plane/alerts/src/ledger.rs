@@ -74,8 +74,8 @@ const OF_SEVERAL_CAUSES: [AlertRule; 13] = [
     AlertRule::SERVER_FILE_INVALID,
 ];
 
-/// Alerts that can become critical while they fire, and whose text has figures that change all the time.
-const ESCALATING: [AlertRule; 2] = [AlertRule::NODE_DISK_FILLING, AlertRule::WEBHOOK_REFUSING];
+/// Alerts that can become critical while they fire, and whose text has details that keep changing.
+const ESCALATING: [AlertRule; 3] = [AlertRule::NODE_DISK_FILLING, AlertRule::WEBHOOK_REFUSING, AlertRule::CERTIFICATE];
 
 /// For how many seconds such an alert keeps its figures, because each change of the ledger is a write.
 const FIGURES_MAX_AGE: i64 = 300;

@@ -3,6 +3,7 @@
 //! This runs every few seconds over the whole cluster, so it reads little of each object and decodes no healthy pod.
 
 mod backups;
+mod certificates;
 mod evictions;
 mod releases;
 mod volumes;
@@ -11,11 +12,10 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Resource, Timestamp, TypedResource,
-    certificates::ServerCertificate,
     k8s_openapi::api::{
         apps::v1::{DaemonSet, Deployment, StatefulSet},
         batch::v1::Job,
-        core::v1::{ConfigMap, ContainerStatus, Node, Pod},
+        core::v1::{ContainerStatus, Node, Pod},
     },
     node::{
         cloud_provider::UNINITIALIZED_TAINT,
@@ -27,9 +27,8 @@ use copepod_api::{
     },
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     rollouts::verdict::RolloutFailure,
-    time::{self, SignedDuration},
+    time::SignedDuration,
 };
-use copepod_controllers::services::certificates;
 use copepod_diagnosis::{
     DISK_FAILING, INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
     keeps_pods_away,
@@ -38,6 +37,8 @@ use copepod_problems::{AlertRule, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+
+pub use certificates::certificate_symptoms;
 
 /// For how long an OOM kill or an outage of the control plane is an alert; how long a run may be that counts towards a
 /// crash loop; and for how long after the loss of a node new pods count as replacements of its pods.
@@ -149,6 +150,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     found.extend(releases::symptoms(view, now));
     found.extend(volumes::symptoms(view, now));
     found.extend(backups::symptoms(view, now));
+    found.extend(certificates::order_symptoms(view, now));
     found
 }
 
@@ -316,27 +318,4 @@ fn is_superseded(view: &View, job: &Object, now: Timestamp) -> bool {
         job.meta.controller().filter(|it| it.kind == "CronJob").into_iter().flat_map(|it| view.dependents(&it.uid));
     let mut later = siblings.filter(|other| other.meta.created_before(now) > job.meta.created_before(now));
     later.any(|other| other.decoded().is_ok_and(|other| holds(&other, "Complete") || holds(&other, "Failed")))
-}
-
-/// Apart from `symptoms`, because checking keys is too costly to repeat as often.
-pub fn certificate_symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
-    let watch = certificates::watch::CONTROLLER;
-    let of_route = |key: Key| {
-        let reasons = Some((watch.reconcile)(view, &key, now).reasons).filter(|reasons| !reasons.is_empty())?;
-        let object = FindingSubject::of(view.object(&key)?);
-        let cure = format!(
-            "replace the certificate, or run `copepod why {object} -n {}` to see why it is not renewed",
-            key.namespace()
-        );
-        Some(Symptom::new(AlertRule::CERTIFICATE, object, reasons.join("; "), &cure))
-    };
-    let of_ca = || {
-        let map = view.get::<ConfigMap>("kube-system", "kube-root-ca.crt")?;
-        let end = ServerCertificate::read(map.data.as_ref()?.get("ca.crt")?).ok()?.not_after;
-        let message = format!("the cluster's CA expires at {}", time::rfc3339(end));
-        let cure = "run `copepod ca rotate` before then; afterwards no node or client can connect";
-        let is_near = end.duration_since(now) < SignedDuration::from_hours(90 * 24);
-        is_near.then(|| Symptom::new(AlertRule::CA_EXPIRING, FindingSubject::of(map.object()), message, cure))
-    };
-    (watch.all)(view).into_iter().filter_map(of_route).chain(of_ca()).collect()
 }

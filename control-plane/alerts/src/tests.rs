@@ -42,6 +42,11 @@ pub(crate) fn node(name: &str, ready: &str) -> Object {
     object("Node", name, with_condition("Ready", ready, "", ""))
 }
 
+pub(crate) fn gateway_class() -> Object {
+    let class = json!({"metadata": {"namespace": ""}, "spec": {"controller": "copepod.io/gateway"}});
+    object("IngressClass.networking.k8s.io", "copepod", class)
+}
+
 pub(crate) fn owned_by(kind: &str, name: &str, created: i64) -> Value {
     json!({"creationTimestamp": at(created), "ownerReferences": [{"kind": kind, "name": name, "uid": name, "controller": true}]})
 }

@@ -82,6 +82,17 @@ fn cert_manager() -> Key {
     Key::new(DEFINITIONS, "", "certificates.cert-manager.io")
 }
 
+/// Returns the Secrets that are served for an Ingress, a Gateway or a ListenerSet. They need not exist.
+pub fn served_secrets(view: &View, key: &Key) -> impl Iterator<Item = Key> {
+    served(view, key).unwrap_or_default().into_keys()
+}
+
+/// Returns when the certificate in a Secret expires, if it was ordered from an ACME CA.
+pub fn end_of_ordered(view: &View, secret: &Key) -> Option<Timestamp> {
+    let made = MadeCertificate::read(view.object(secret)?)?;
+    (!made.is_of_cluster()).then(|| made.end())
+}
+
 /// The Secrets that are served for an object, each with the hosts that it has to cover. A listener may have several
 /// certificates and a wildcard for its host name, so nothing is asked of its certificates' names.
 fn served(view: &View, key: &Key) -> Option<BTreeMap<Key, BTreeSet<String>>> {
