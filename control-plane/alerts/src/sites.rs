@@ -1,4 +1,4 @@
-//! What visitors see: hosts without a ready pod, and requests that fail.
+//! What visitors see: hosts that nobody serves or that have no ready pod, and requests that fail.
 //!
 //! A single gap without a ready pod, as in a release that stops the old pod first, is judged by its length alone. The
 //! requests that failed in it are no second alert, neither during the gap nor afterwards.
@@ -11,7 +11,11 @@ mod tests;
 use std::collections::BTreeMap;
 
 use copepod_api::{Key, Object, RequestCounts, Timestamp, resource::INGRESSES};
-use copepod_gateways::objects::{GRPC_ROUTES, HTTP_ROUTES};
+use copepod_gateways::{
+    ingress_reports::{is_unreachable, needs_backends},
+    ingress_rules::is_served_object,
+    objects::{GRPC_ROUTES, HTTP_ROUTES},
+};
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
 
@@ -38,6 +42,7 @@ pub struct SiteWatch {
 #[derive(Default)]
 struct SiteRecord {
     has_served: bool,
+    had_address: bool,
     gap: Option<Gap>,
     requests: RecentRequests,
     /// The alert that its requests are worth.
@@ -66,7 +71,7 @@ impl SiteWatch {
             if site.is_stopped() {
                 record = SiteRecord { has_served: record.has_served, ..SiteRecord::default() };
             } else {
-                found.extend(record.without_pods(route, &site, now));
+                found.extend(record.not_served(view, route, &site).or(record.without_pods(view, route, &site, now)));
                 record.count(&site, traffic.get(&route.key), now.as_second());
                 found.extend(record.failing(route, &site, &mut reader));
             }
@@ -77,23 +82,34 @@ impl SiteWatch {
 }
 
 impl SiteRecord {
-    fn without_pods(&mut self, route: &Object, site: &Site, now: Timestamp) -> Option<Symptom> {
+    /// An Ingress that never had an address is no outage, because some controllers publish none.
+    fn not_served(&mut self, view: &View, route: &Object, site: &Site) -> Option<Symptom> {
+        self.had_address |= site.has_address;
+        if site.has_address || !self.had_address {
+            return None;
+        }
+
+        let is_not_served = !is_served_object(view, route) || is_unreachable(view, route);
+        is_not_served.then(|| site_down(route, site, "its Ingress is no longer served"))
+    }
+
+    fn without_pods(&mut self, view: &View, route: &Object, site: &Site, now: Timestamp) -> Option<Symptom> {
         self.has_served |= site.backends.values().any(|state| *state == BackendState::Serving);
         let is_new = route.meta.creation_timestamp.is_some_and(|at| now.duration_since(at).as_secs() < FIRST_START_MAX);
+        let are_all_missing = site.backends.values().all(|state| *state == BackendState::Missing);
         let (service, state) = site.backends.iter().find(|(_, state)| match state {
             BackendState::Serving | BackendState::Stopped => false,
             BackendState::NotReady => true,
             BackendState::NotStarted => self.has_served || !is_new,
-            // An Ingress that only redirects has to name a Service, which need not exist.
-            BackendState::Missing => self.has_served && site.backends.len() == 1,
+            BackendState::Missing => {
+                are_all_missing && (self.has_served || route.key.resource != INGRESSES || needs_backends(view, route))
+            }
         })?;
-        let message = match state {
-            BackendState::Missing => format!("{} is down: its Service {} is gone", site.name, service.name()),
-            _ => format!("{} is down: the Service {} has no ready pod", site.name, service.name()),
+        let cause = match state {
+            BackendState::Missing => format!("its Service {} does not exist", service.name()),
+            _ => format!("the Service {} has no ready pod", service.name()),
         };
-        let object = FindingSubject::of(route);
-        let cure = format!("run `copepod why {object} -n {}`", object.namespace);
-        Some(Symptom::new(AlertRule::SITE_DOWN, object, message, &cure))
+        Some(site_down(route, site, &cause))
     }
 
     fn count(&mut self, site: &Site, traffic: Option<&RequestCounts>, now: i64) {
@@ -127,4 +143,10 @@ impl SiteRecord {
         };
         Some(Symptom::new(rule, FindingSubject::of(route), format!("{}: {failures}", site.name), &cure))
     }
+}
+
+fn site_down(route: &Object, site: &Site, cause: &str) -> Symptom {
+    let object = FindingSubject::of(route);
+    let cure = format!("run `copepod why {object} -n {}`", object.namespace);
+    Symptom::new(AlertRule::SITE_DOWN, object, format!("{} is down: {cause}", site.name), &cure)
 }

@@ -165,6 +165,12 @@ pub fn is_unreachable(view: &View, object: &Object) -> bool {
     is_closed(view, object) || object.meta.annotations.contains_key(CLAIM_ORDER) && is_taken()
 }
 
+/// Whether the gateways send its requests to its backends. An Ingress that only redirects has to name a Service, which
+/// need not exist, and other controllers have placeholders of their own.
+pub fn needs_backends(view: &View, object: &Object) -> bool {
+    IngressOutline::served(view, object).is_some() && IngressOptions::of(object).action.redirect.is_none()
+}
+
 /// The Ingresses that have contested one of its hosts.
 pub fn waiting_beside(view: &View, object: &Object) -> Vec<Key> {
     let outline = IngressOutline::of(object);

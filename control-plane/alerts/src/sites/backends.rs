@@ -10,6 +10,7 @@ use copepod_api::{
         discovery::v1::{Endpoint, EndpointSlice},
         networking::v1::Ingress,
     },
+    releases::{RELEASES, Release},
     resource::{INGRESSES, PODS, SERVICES},
 };
 use copepod_diagnosis::ScalableWorkload;
@@ -28,7 +29,7 @@ pub enum BackendState {
     Serving,
     /// All its workloads are scaled to zero, by somebody or by an autoscaler.
     Stopped,
-    /// None of its containers has run.
+    /// None of its containers has run, or a release creates the Service after its migration.
     NotStarted,
     NotReady,
     Missing,
@@ -37,6 +38,8 @@ pub enum BackendState {
 pub struct Site {
     /// Its first host, for messages.
     pub name: String,
+    /// Whether it is an Ingress with an address in its status.
+    pub has_address: bool,
     /// By Service.
     pub backends: BTreeMap<Key, BackendState>,
 }
@@ -65,12 +68,21 @@ impl<'a> BackendReader<'a> {
 
     /// `None` for an Ingress that cannot be decoded, which its controller reports.
     pub fn site(&mut self, route: &Object) -> Option<Site> {
-        let (host, services) = if route.key.resource == INGRESSES { of_ingress(route)? } else { of_route(route) };
+        let ingress = if route.key.resource == INGRESSES { Some(route.decoded::<Ingress>().ok()?) } else { None };
+        let has_address = ingress.as_ref().is_some_and(has_address);
+        let (host, services) = match ingress {
+            Some(ingress) => of_ingress(route, ingress),
+            None => of_route(route),
+        };
         let backends = services.into_iter().map(|service| {
             let state = self.state(&service);
             (service, state)
         });
-        Some(Site { name: host.unwrap_or_else(|| "the site".to_owned()), backends: backends.collect_map() })
+        Some(Site {
+            name: host.unwrap_or_else(|| "the site".to_owned()),
+            has_address,
+            backends: backends.collect_map(),
+        })
     }
 
     pub fn workload_of(&mut self, service: &Key) -> Option<FindingSubject> {
@@ -81,7 +93,9 @@ impl<'a> BackendReader<'a> {
 
     fn state(&mut self, key: &Key) -> BackendState {
         let (view, namespace) = (self.view, key.namespace());
-        let Some(service) = view.get::<Service>(namespace, key.name()) else { return BackendState::Missing };
+        let Some(service) = view.get::<Service>(namespace, key.name()) else {
+            return if is_held_back(view, key) { BackendState::NotStarted } else { BackendState::Missing };
+        };
         let spec = service.spec.as_ref();
         let slices = view.slices_of(namespace, key.name()).filter_map(|slice| slice.typed::<EndpointSlice>().ok());
         let mut endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
@@ -122,17 +136,30 @@ impl<'a> BackendReader<'a> {
     }
 }
 
+fn is_held_back(view: &View, service: &Key) -> bool {
+    let namespace = service.namespace();
+    let releases = view.objects(&RELEASES, Some(namespace)).filter_map(|object| Release::of(object));
+    releases.filter(Release::is_under_way).any(|release| {
+        release.spec.objects.iter().any(|object| object.key(namespace) == *service && release.holds_back(object))
+    })
+}
+
+fn has_address(ingress: &Ingress) -> bool {
+    let addresses = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    addresses.is_some_and(|addresses| !addresses.is_empty())
+}
+
 /// Its first host, and its Services.
-fn of_ingress(object: &Object) -> Option<(Option<String>, Vec<Key>)> {
-    let spec = object.decoded::<Ingress>().ok()?.spec.unwrap_or_default();
+fn of_ingress(object: &Object, ingress: Ingress) -> (Option<String>, Vec<Key>) {
+    let spec = ingress.spec.unwrap_or_default();
     let rules = spec.rules.unwrap_or_default();
     let host = rules.iter().find_map(|rule| rule.host.clone());
     if object.meta.annotations.get(CANARY) == Some("true") {
-        return Some((host, Vec::new()));
+        return (host, Vec::new());
     }
     let paths = rules.into_iter().filter_map(|rule| rule.http).flat_map(|http| http.paths);
     let services = paths.map(|path| path.backend).chain(spec.default_backend).filter_map(|backend| backend.service);
-    Some((host, services.map(|service| Key::new(SERVICES, object.key.namespace(), service.name)).collect()))
+    (host, services.map(|service| Key::new(SERVICES, object.key.namespace(), service.name)).collect())
 }
 
 /// The same of an HTTPRoute or a GRPCRoute. Whoever reads its alert need not know of Services in other namespaces, so

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     AlertLedger,
-    tests::{at, object},
+    tests::{at, gateway_class, object},
 };
 
 #[derive(Clone, Copy, PartialEq)]
@@ -39,11 +39,13 @@ struct Shop {
 fn view(pods: Pods, now: i64) -> View {
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let rule = json!({"host": "shop.test", "http": {"paths": [{"pathType": "Prefix", "backend": backend}]}});
-    let ingress = json!({"metadata": {"creationTimestamp": at(0)}, "spec": {"rules": [rule]}});
+    let ingress =
+        json!({"metadata": {"creationTimestamp": at(0)}, "spec": {"ingressClassName": "copepod", "rules": [rule]}});
     let labels = json!({"app": "web"});
     let replicas = i32::from(pods != Pods::ScaledToZero);
     let spec = json!({"replicas": replicas, "selector": {}, "template": {"metadata": {"labels": labels}}});
     let mut objects = vec![
+        gateway_class(),
         object("Ingress.networking.k8s.io", "web", ingress),
         object("Deployment.apps", "web", json!({"spec": spec})),
     ];
@@ -195,11 +197,53 @@ fn a_new_site_has_ten_minutes_for_its_first_container() {
 }
 
 #[test]
-fn a_missing_service_counts_only_if_it_has_served() {
-    let mut redirect = Shop::default();
-    redirect.pass(900, Pods::NoService, 10, Answers::Good);
-    assert_eq!(redirect.started, []);
-    let mut shop = Shop::open(0);
-    shop.pass(125, Pods::NoService, 0, Answers::Good);
-    assert_eq!(shop.names(), ["SiteDown"]);
+fn a_missing_service_is_an_outage_even_if_it_was_never_seen_to_serve() {
+    for mut shop in [Shop::open(0), Shop::default()] {
+        shop.pass(125, Pods::NoService, 0, Answers::Good);
+        assert_eq!(shop.names(), ["SiteDown"]);
+    }
+}
+
+/// Returns a cluster with the Ingress `web`, whose only backend is the Service `web`.
+fn with_ingress(mut ingress: Value, class: &str, others: Vec<Object>) -> View {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    ingress["spec"] = json!({"ingressClassName": class, "defaultBackend": backend});
+    ingress["metadata"]["creationTimestamp"] = json!(at(0));
+
+    let objects = [gateway_class(), object("Ingress.networking.k8s.io", "web", ingress)];
+    View::restore(copepod_api::Revision(1), at(0), objects.into_iter().chain(others))
+}
+
+#[test]
+fn a_service_may_be_missing_behind_a_redirect_another_controller_or_a_migration() {
+    let annotations = json!({"nginx.ingress.kubernetes.io/permanent-redirect": "https://other.test"});
+    let spec = json!({"project": "shop", "number": 1, "objects": [{"plural": "services", "name": "web", "step": 1}]});
+    let release =
+        object("Release.copepod.io", "shop-1", json!({"spec": spec, "status": {"phase": "Migrating", "step": 0}}));
+
+    for (view, n_symptoms) in [
+        (with_ingress(json!({}), "copepod", Vec::new()), 1),
+        (with_ingress(json!({"metadata": {"annotations": annotations}}), "copepod", Vec::new()), 0),
+        (with_ingress(json!({}), "alb", Vec::new()), 0),
+        (with_ingress(json!({}), "copepod", vec![release]), 0),
+    ] {
+        assert_eq!(SiteWatch::default().symptoms(&view, &BTreeMap::new(), at(5)).len(), n_symptoms);
+    }
+}
+
+#[test]
+fn an_ingress_that_loses_its_controller_is_down() {
+    let service = || vec![object("Service", "web", json!({"spec": {"type": "ExternalName"}}))];
+    let published = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+    let mut watch = SiteWatch::default();
+    let mut rules = |ingress: Value, class: &str| {
+        let found = watch.symptoms(&with_ingress(ingress, class, service()), &BTreeMap::new(), at(5));
+        found.into_iter().map(|symptom| symptom.rule).collect::<Vec<_>>()
+    };
+
+    assert_eq!(rules(json!({}), "nginx"), []);
+    assert_eq!(rules(published, "copepod"), []);
+    // The built-in gateway serves also while no node is listed.
+    assert_eq!(rules(json!({}), "copepod"), []);
+    assert_eq!(rules(json!({}), "nginx"), [AlertRule::SITE_DOWN]);
 }

@@ -8,7 +8,10 @@ use copepod_api::{
     resource::{INGRESSES, SERVICES},
 };
 use copepod_diagnosis::diagnose;
-use copepod_gateways::objects::{GATEWAYS, HTTP_ROUTES};
+use copepod_gateways::{
+    ingress_rules::is_served_object,
+    objects::{GATEWAYS, HTTP_ROUTES},
+};
 use copepod_problems::{AlertRule, AlertSeverity, Cause, FindingSubject};
 use serde_json::Value;
 
@@ -31,6 +34,8 @@ pub(super) struct Entrance<'a> {
     /// The workloads that the Service selects.
     pub workloads: Vec<Key>,
     is_published: bool,
+    /// Whether it is an Ingress that no controller is known to serve.
+    is_unclaimed: bool,
 }
 
 /// Returns the entrances, those with host names first.
@@ -43,7 +48,13 @@ pub(super) fn all<'a>(question: &StatusQuestion<'a>, workloads: &[Workload<'a>])
         if text_at(&service, "spec.type") == "LoadBalancer" {
             let port = list_at(&service, "spec.ports").first().and_then(|port| find_number(port, "port"));
             let url = address(&service).zip(port).map(|(host, port)| format!("{}:{port}", bracketed(host)));
-            load_balancers.push(Entrance { object, is_published: url.is_some(), url, workloads: backends.clone() });
+            load_balancers.push(Entrance {
+                object,
+                is_published: url.is_some(),
+                url,
+                workloads: backends.clone(),
+                is_unclaimed: false,
+            });
         }
         selected.insert(object.key.clone(), backends);
     }
@@ -55,9 +66,18 @@ pub(super) fn all<'a>(question: &StatusQuestion<'a>, workloads: &[Workload<'a>])
         let is_published = if is_ingress { address(&route).is_some() } else { is_accepted(&route) };
         let links = if is_ingress { of_ingress(&route) } else { of_route(question, &route) };
 
+        let is_unclaimed = is_ingress && !is_published && !is_served_object(question.view, object);
+
         for (service, url) in links {
+            let url = url.filter(|_| !is_unclaimed);
             let workloads = selected.get(&Key::new(SERVICES, object.key.namespace(), service));
-            entrances.push(Entrance { object, url, workloads: workloads.cloned().unwrap_or_default(), is_published });
+            entrances.push(Entrance {
+                object,
+                url,
+                workloads: workloads.cloned().unwrap_or_default(),
+                is_published,
+                is_unclaimed,
+            });
         }
     }
 
@@ -75,12 +95,13 @@ pub(super) fn not_served(
     let suspects = entrances.iter().filter(|entrance| !entrance.is_published || entrance.workloads.is_empty());
     let suspects = suspects.filter(|entrance| seen.insert(entrance.object.key.clone()));
 
-    suspects.take(DIAGNOSES_MAX).filter_map(|entrance| fault(question, entrance.object)).collect()
+    suspects.take(DIAGNOSES_MAX).filter_map(|entrance| fault(question, entrance)).collect()
 }
 
-fn fault(question: &StatusQuestion<'_>, object: &Object) -> Option<OpenAlert> {
+fn fault(question: &StatusQuestion<'_>, entrance: &Entrance<'_>) -> Option<OpenAlert> {
+    let object = entrance.object;
     let created = object.meta.creation_timestamp?;
-    if question.now.duration_since(created).as_secs().abs() < PATIENCE_SECONDS {
+    if !entrance.is_unclaimed && question.now.duration_since(created).as_secs().abs() < PATIENCE_SECONDS {
         return None;
     }
 

@@ -9,18 +9,20 @@ use serde_json::json;
 
 use crate::{
     AlertLedger, OpenAlert, SiteWatch, StatusQuestion, repeats_diagnosis, symptoms,
-    tests::{at, crashing, node, object, owned_by, pod},
+    tests::{at, crashing, gateway_class, node, object, owned_by, pod},
 };
 
 /// Returns a cluster with the site shop.test, whose Deployment has one pod and no endpoint.
 fn shop(node_readiness: &str, pod: Object) -> View {
     let labels = json!({"app": "web"});
     let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
-    let ingress = json!({"tls": [{"hosts": ["*.test"]}], "rules": [{"host": "shop.test", "http": {"paths": [path]}}]});
+    let rule = json!({"host": "shop.test", "http": {"paths": [path]}});
+    let ingress = json!({"ingressClassName": "copepod", "tls": [{"hosts": ["*.test"]}], "rules": [rule]});
     let deployment = json!({"replicas": 1, "template": {"metadata": {"labels": labels}}});
 
     let objects = [
         node("n1", node_readiness),
+        gateway_class(),
         object("Deployment.apps", "web", json!({"spec": deployment})),
         object("ReplicaSet.apps", "web-1", json!({"metadata": owned_by("Deployment", "web", 0)})),
         object("Service", "web", json!({"spec": {"selector": labels}})),
@@ -331,4 +333,23 @@ fn a_dead_node_fails_requests_only_if_visitors_can_use_its_address() {
         assert_eq!(alert.message.contains("requests to 192.0.2.2 fail"), is_mentioned, "{alert:?}");
         assert_eq!(alert.cure.contains("DNS"), is_mentioned, "{alert:?}");
     }
+}
+
+#[test]
+fn an_ingress_of_a_class_that_nobody_serves_has_no_url_and_is_a_problem_at_once() {
+    let labels = json!({"app": "web"});
+    let web =
+        json!({"spec": {"replicas": 1, "template": {"metadata": {"labels": labels}}}, "status": {"readyReplicas": 1}});
+    let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
+    let spec = json!({"ingressClassName": "nginx", "rules": [{"host": "shop.test", "http": {"paths": [path]}}]});
+    let objects = [
+        object("Deployment.apps", "web", web),
+        object("Service", "web", json!({"spec": {"selector": labels}})),
+        object("Ingress.networking.k8s.io", "site", json!({"metadata": {"creationTimestamp": at(200)}, "spec": spec})),
+    ];
+
+    let status = overview(&View::restore(Revision(1), at(0), objects), Vec::new());
+    assert_eq!(names(&status), [["NotServed"]]);
+    assert!(status.problems[0].message.contains("there is no IngressClass nginx"), "{status:?}");
+    assert_eq!((status.applications[0].state, status.applications[0].urls.len()), (ApplicationHealth::Warning, 0));
 }
