@@ -17,7 +17,7 @@ use copepod_problems::{
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::{rules::Symptom, settings::namespace_of};
+use crate::{coincidences, rules::Symptom, settings::namespace_of};
 
 /// The ledger has to fit into one ConfigMap of 1 MiB, with two texts of `TEXT_BYTES_MAX` and names for each alert.
 const ALERTS_MAX: usize = 400;
@@ -338,10 +338,11 @@ pub(crate) fn current_text(
     view: &View,
     symptom: &Symptom,
     may_read: &dyn Fn(&Key) -> bool,
+    since: Timestamp,
     now: Timestamp,
 ) -> Option<(String, String)> {
     // An object that makes its diagnosis panic still gets its alert, and so do all others.
-    let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, may_read, now)));
+    let cause = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| explain(view, symptom, may_read, since, now)));
     let (message, cure) = match (symptom.text.clone(), cause.unwrap_or(None)) {
         (Some((count, _)), Some((cause, cure))) => (format!("{count}; {cause}"), cure),
         (text, cause) => text.or(cause)?,
@@ -379,7 +380,7 @@ pub(crate) fn short_line(text: &str) -> String {
 }
 
 fn start(view: &View, symptom: &Symptom, since: Timestamp, now: Timestamp) -> Alert {
-    let (message, cure) = current_text(view, symptom, &|_| false, now).unwrap_or_else(|| unknown_cause(symptom));
+    let (message, cure) = current_text(view, symptom, &|_| false, since, now).unwrap_or_else(|| unknown_cause(symptom));
     let cure = short_line(&cure);
     let AlertRule { name, severity, .. } = symptom.rule;
     let (object, told) = (symptom.object.clone(), BTreeSet::new());
@@ -391,6 +392,7 @@ fn explain(
     view: &View,
     symptom: &Symptom,
     may_read: &dyn Fn(&Key) -> bool,
+    since: Timestamp,
     now: Timestamp,
 ) -> Option<(String, String)> {
     if !needs_diagnosis(symptom) {
@@ -426,10 +428,14 @@ fn explain(
     // The text of a site says already that it has no ready pod.
     findings.retain(|it| symptom.rule != AlertRule::SITE_DOWN || !is_note(it));
     let shown = &findings[..findings.len().min(2)];
-    let messages: Vec<String> = shown.iter().map(sentence).collect();
+    let mut messages: Vec<String> = shown.iter().map(sentence).collect();
     let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();
     let otherwise = symptom.text.as_ref().map_or_else(|| ask_why(symptom), |(_, cure)| cure.clone());
-    let cure = if cures.is_empty() { otherwise } else { cures.join("; ") };
+    let mut cure = if cures.is_empty() { otherwise } else { cures.join("; ") };
+    for (fact, advice) in coincidences::all(view, symptom, shown, since, now) {
+        messages.push(fact);
+        cure = format!("{cure}; {advice}");
+    }
     (!messages.is_empty()).then(|| (messages.join("; "), cure))
 }
 

@@ -14,6 +14,7 @@
 //! anything else. `monitoring/src/alerting.rs` has the clock and the network.
 
 mod clocks;
+mod coincidences;
 mod disk_trend;
 mod ledger;
 mod open_alerts;

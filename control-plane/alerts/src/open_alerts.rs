@@ -116,7 +116,7 @@ impl OpenAlert {
         let symptom = Symptom { rule, object: self.alert.object.clone(), text: self.text.clone(), source };
 
         if ledger::needs_diagnosis(&symptom)
-            && let Some((message, cure)) = ledger::current_text(view, &symptom, may_read, now)
+            && let Some((message, cure)) = ledger::current_text(view, &symptom, may_read, self.alert.since, now)
         {
             self.alert.message = message;
             self.alert.cure = cure;

@@ -39,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 pub use certificates::certificate_symptoms;
+pub(crate) use releases::release_histories;
 
 /// For how long an OOM kill or an outage of the control plane is an alert; how long a run may be that counts towards a
 /// crash loop; and for how long after the loss of a node new pods count as replacements of its pods.

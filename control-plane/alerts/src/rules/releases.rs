@@ -16,12 +16,16 @@ use super::Symptom;
 const MIGRATION_MAX: SignedDuration = SignedDuration::from_mins(30);
 
 pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
+    release_histories(view, None).iter().flat_map(|history| [failed(history), stuck(history, now)]).flatten().collect()
+}
+
+/// Returns one for each project.
+pub(crate) fn release_histories(view: &View, namespace: Option<&str>) -> Vec<ReleaseHistory> {
     let mut projects = BTreeMap::<(String, String), Vec<Release>>::new();
-    for release in view.objects(&RELEASES, None).filter_map(|object| Release::of(object)) {
+    for release in view.objects(&RELEASES, namespace).filter_map(|object| Release::of(object)) {
         projects.entry((release.metadata.namespace.clone(), release.spec.project.clone())).or_default().push(release);
     }
-    let histories = projects.into_values().map(ReleaseHistory::new);
-    histories.flat_map(|history| [failed(&history), stuck(&history, now)]).flatten().collect()
+    projects.into_values().map(ReleaseHistory::new).collect()
 }
 
 fn failed(history: &ReleaseHistory) -> Option<Symptom> {
