@@ -112,6 +112,26 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         findings.push(Finding::new(Cause::ContainerWaiting, object, format!("node {node} is starting it")));
     }
     inquiry.findings.extend(findings);
+    if phase == PodPhase::Pending {
+        explain_unbound_claims(inquiry, object, &pod);
+    }
+}
+
+/// A pod can have its node before its PVCs are bound. The node then knows only that it waits for them.
+fn explain_unbound_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
+    let namespace = object.key.namespace();
+    for (_, name, _) in persistent_volumes::claims(pod) {
+        let claim = inquiry.read(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name.as_str()));
+        let Some(claim) = claim.filter(|_| inquiry.view.bound_volume(namespace, &name).is_none()) else { continue };
+
+        let own = inquiry.findings.iter_mut().filter(|finding| finding.object.key() == object.key);
+        for finding in own.filter(|finding| finding.cause == Cause::ContainerWaiting) {
+            finding.cures = vec![format!("fix what keeps the PVC {name} from being bound")];
+        }
+        if inquiry.findings.iter().all(|finding| finding.object.key() != claim.key) {
+            explain_claim(inquiry, claim);
+        }
+    }
 }
 
 pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {

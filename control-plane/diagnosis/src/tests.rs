@@ -10,7 +10,7 @@ const NOW: &str = "2027-01-01T12:00:00Z";
 fn object(plural: &str, kind: &str, name: &str, mut value: Value) -> Object {
     let (plural, group) = plural.split_once('.').unwrap_or((plural, ""));
     let namespace = match kind {
-        "Node" | "Namespace" | "BackupSchedule" | "PersistentVolume" => "",
+        "Node" | "Namespace" | "BackupSchedule" | "PersistentVolume" | "StorageClass" => "",
         "ConfigMap" if name == ClusterLevel::CONFIG_MAP => ClusterLevel::NAMESPACE,
         _ => "shop",
     };
@@ -671,4 +671,21 @@ fn a_container_that_awaits_the_volumes_of_its_image_gets_no_advice_about_referen
         let findings = found_by(&|_| true, vec![object("pods", "Pod", "web", waiting)]);
         assert_eq!(findings[0].cures.concat().contains("optional"), has_advice, "{findings:?}");
     }
+}
+
+#[test]
+fn a_pod_on_a_node_reports_why_its_pvc_is_not_bound() {
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let spec = json!({"nodeName": "n1", "containers": [{"name": "main"}], "volumes": volumes});
+    let claim = json!({"spec": {"accessModes": ["ReadWriteMany"], "storageClassName": "local"}, "status": {"phase": "Pending"}});
+    let class = json!({"provisioner": persistent_volumes::LOCAL_PROVISIONER});
+    let objects = vec![
+        object("pods", "Pod", "web", json!({"spec": spec, "status": {"phase": "Pending"}})),
+        object("persistentvolumeclaims", "PersistentVolumeClaim", "data", claim),
+        object("storageclasses.storage.k8s.io", "StorageClass", "local", class),
+    ];
+
+    let findings = found_by(&|_| true, objects);
+    assert_eq!(findings[0].cures, ["fix what keeps the PVC data from being bound"]);
+    assert!(findings[1].message.contains("use ReadWriteOnce"), "{findings:?}");
 }

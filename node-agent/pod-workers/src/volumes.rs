@@ -3,12 +3,14 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use copepod_api::{Timestamp, persistent_volumes, pod::volumes::without_unused, volume_state::VolumeMarks};
 use copepod_assignments::{NodeView, NodeViewReader};
-use copepod_base::task;
+use copepod_base::{lock, task};
 use copepod_cluster_client::ServiceAccountTokens;
 use copepod_host::{
     NodeInfo,
@@ -21,11 +23,14 @@ use copepod_volume_manager::{LocalVolumes, NodeCsi, PodPauses};
 use copepod_volumes::{PodDirectories, PreparedVolume, PreparedVolumes, VolumeError, VolumeFailure};
 use k8s_openapi::api::core::v1::{
     ConfigMap, ObjectFieldSelector, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
-    ResourceFieldSelector, Secret,
+    ResourceFieldSelector, Secret, Volume,
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, former_writers, rehearsal};
+
+/// After this time, and again at this interval, a volume that is still being prepared is reported.
+const STALL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The volumes of all kinds that pods have.
 pub struct PodVolumes {
@@ -71,11 +76,14 @@ impl PodVolumes {
     }
 
     /// Prepares the volumes that the pod's containers use. `abandoned` ends the pulls of image volumes.
+    ///
+    /// A call to a file system that hangs cannot be interrupted, so this keeps waiting and tells `on_stall`.
     pub async fn prepare(
         self: Arc<Self>,
         pod: Arc<Pod>,
         ips: Vec<String>,
         abandoned: &CancellationToken,
+        on_stall: impl Fn(VolumeError),
     ) -> Result<PreparedVolumes, VolumeError> {
         let pod = without_unused(&pod);
         if self.view.current().network().is_rehearsal() {
@@ -85,9 +93,11 @@ impl PodVolumes {
         self.tokens.obtain(&pod).await;
         let images = self.images.mount_volumes(&pod, abandoned).await?;
         let published = self.csi.mount(&pod, |claim| self.claimed(&pod, claim)).await?;
+        let progress = Arc::new(Mutex::new(None));
+        let current = progress.clone();
         let work = move || {
             let config = PodConfiguration { view: &self.view.current(), pod: &pod, volumes: &published };
-            let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images };
+            let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images, current: &current };
             let version = Timestamp::now().as_nanosecond().to_string();
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             self.node.place_pod(&pod_ref(&pod)).map_err(|error| VolumeError::Missing {
@@ -96,11 +106,13 @@ impl PodVolumes {
             })?;
             let homes = PodDirectories { disk: &self.node.pod_dir(uid), memory: &self.node.pod_memory(uid) };
             let prepared = copepod_volumes::prepare(homes, &pod, &sources, &version)?;
+            *lock(&current) = None;
             self.record_use(&pod)?;
             self.csi.show_pod(&pod, &prepared);
             Ok(prepared)
         };
-        task::blocking("pod volumes", work).await.unwrap_or_else(|error| {
+        let outcome = reporting_stalls(task::blocking("pod volumes", work), &progress, on_stall).await;
+        outcome.unwrap_or_else(|error| {
             Err(VolumeError::Invalid { volume: "(all)".into(), what: format!("failed to prepare volumes: {error}") })
         })
     }
@@ -213,15 +225,52 @@ impl PodVolumes {
     }
 }
 
+/// Awaits `work`, and reports the volume in `progress` for as long as that takes.
+async fn reporting_stalls<T>(
+    work: impl Future<Output = T>,
+    progress: &Mutex<Option<Volume>>,
+    on_stall: impl Fn(VolumeError),
+) -> T {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(STALL_INTERVAL, &mut work).await {
+            return outcome;
+        }
+        if let Some(volume) = lock(progress).as_ref() {
+            on_stall(stalled(volume));
+        }
+    }
+}
+
+fn stalled(volume: &Volume) -> VolumeError {
+    let source = match volume {
+        Volume { host_path: Some(source), .. } => format!("the path {}", source.path),
+        Volume { nfs: Some(source), .. } => format!("the NFS export {}:{}", source.server, source.path),
+        Volume { persistent_volume_claim: Some(source), .. } => format!("the PVC {}", source.claim_name),
+        _ => "it".to_owned(),
+    };
+    let what = format!(
+        "the node has been waiting for {source} for more than {} s; check whether its mount, disk or file server hangs",
+        STALL_INTERVAL.as_secs()
+    );
+    VolumeError::Missing { volume: volume.name.clone(), what }
+}
+
 /// What the volumes of one pod are made of.
 struct PodSources<'a> {
     volumes: &'a PodVolumes,
     config: PodConfiguration<'a>,
     pod_ips: &'a [String],
     images: &'a ImageVolumePaths,
+    /// The volume that is being prepared.
+    current: &'a Mutex<Option<Volume>>,
 }
 
 impl copepod_volumes::VolumeSources for PodSources<'_> {
+    fn begin(&self, volume: &Volume) {
+        *lock(self.current) = Some(volume.clone());
+    }
+
     fn config_map(&self, name: &str) -> Option<ConfigMap> {
         env::EnvSources::config_map(&self.config, name)
     }
@@ -269,5 +318,28 @@ impl copepod_volumes::VolumeSources for PodSources<'_> {
 
     fn authority(&self) -> Option<String> {
         (!self.volumes.node.authority.is_empty()).then(|| self.volumes.node.authority.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_volume_that_hangs_is_reported_until_it_is_ready() {
+        let source = HostPathVolumeSource { path: "/mnt/nas".to_owned(), type_: None };
+        let volume = Volume { name: "media".to_owned(), host_path: Some(source), ..Volume::default() };
+        let progress = Mutex::new(Some(volume));
+
+        for (seconds, n_reports) in [(29, 0), (70, 2)] {
+            let reports = Mutex::new(Vec::new());
+            let work = tokio::time::sleep(Duration::from_secs(seconds));
+            reporting_stalls(work, &progress, |error| lock(&reports).push(error.to_string())).await;
+
+            let expected = "volume \"media\": the node has been waiting for the path /mnt/nas";
+            assert_eq!(lock(&reports).iter().filter(|report| report.starts_with(expected)).count(), n_reports);
+        }
     }
 }

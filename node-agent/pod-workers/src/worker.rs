@@ -326,6 +326,7 @@ impl PodWorker {
             }
             WorkerMessage::Done(key, outcome) => self.done(key, *outcome),
             WorkerMessage::Downloaded(container, download) => self.seen(&container).download = Some(download),
+            WorkerMessage::VolumeStalled(error) => self.volumes_prepared(Err(*error), Timestamp::now()),
             WorkerMessage::Exited(exited) => self.exited(*exited),
             WorkerMessage::SandboxLost(id) if id == self.current_sandbox() => self.sandbox_is_lost(),
             WorkerMessage::SandboxLost(_) => (),
@@ -405,7 +406,7 @@ impl PodWorker {
             if !*are_there {
                 return;
             }
-            if let Err(error) = volumes.prepare(pod, ips, &abandoned).await {
+            if let Err(error) = volumes.prepare(pod, ips, &abandoned, drop).await {
                 tracing::warn!(%error, "failed to update a pod's volumes after a configuration change; the old content remains");
             }
         });

@@ -67,6 +67,8 @@ pub use tmpfs::ContainerTmpfs;
 /// `prepare` calls these on a thread that may block, for one pod at a time. They answer from what the agent has in
 /// memory and on disk, and must not wait for a server.
 pub trait VolumeSources {
+    /// Is called before each volume, so that the caller knows which one hangs.
+    fn begin(&self, _volume: &Volume) {}
     /// From the pod's namespace.
     fn config_map(&self, name: &str) -> Option<ConfigMap>;
     fn secret(&self, name: &str) -> Option<Secret>;
@@ -171,6 +173,7 @@ pub fn prepare(
 ) -> Result<PreparedVolumes, VolumeError> {
     let (mut made, mut room) = (PreparedVolumes::new(), payload::POD_BYTES_MAX);
     for volume in volumes(pod) {
+        sources.begin(volume);
         made.insert(volume.name.clone(), prepare_volume(homes, pod, volume, sources, version, &mut room)?);
     }
     Ok(made)

@@ -73,10 +73,12 @@ impl PodWorker {
         }
         let lock = self.volumes_lock.clone();
         let abandoned = self.abandoned.clone();
+        let messages = self.messages.clone();
         self.carry_out(key, async move {
+            let on_stall = |error| drop(messages.send(WorkerMessage::VolumeStalled(Box::new(error))));
             let mut are_there = lock.lock().await;
             *are_there = true;
-            match parts.volumes.clone().prepare(pod, ips, &abandoned).await {
+            match parts.volumes.clone().prepare(pod, ips, &abandoned, on_stall).await {
                 Err(_) if abandoned.is_cancelled() => PodActionOutcome::Nothing,
                 prepared => PodActionOutcome::Volumes(prepared),
             }

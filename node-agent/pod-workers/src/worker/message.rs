@@ -32,6 +32,8 @@ pub(crate) enum WorkerMessage {
     Done(ActionKey, Box<PodActionOutcome>),
     /// The progress of the pull for this container.
     Downloaded(String, ImageDownload),
+    /// The preparation of a volume takes too long. Its action is still running.
+    VolumeStalled(Box<VolumeError>),
     Exited(Box<ContainerExitReport>),
     /// The sandbox with this id has ended by itself.
     SandboxLost(String),

@@ -125,7 +125,7 @@ impl PodWorker {
         }
     }
 
-    fn volumes_prepared(&mut self, prepared: Result<PreparedVolumes, VolumeError>, now: Timestamp) {
+    pub(super) fn volumes_prepared(&mut self, prepared: Result<PreparedVolumes, VolumeError>, now: Timestamp) {
         match prepared {
             Ok(volumes) => {
                 self.volumes = volumes;

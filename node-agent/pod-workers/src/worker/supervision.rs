@@ -103,6 +103,7 @@ impl PodWorker {
                 WorkerMessage::Configuration | WorkerMessage::RefreshVolumes => (),
                 WorkerMessage::Done(..)
                 | WorkerMessage::Downloaded(..)
+                | WorkerMessage::VolumeStalled(_)
                 | WorkerMessage::Exited(_)
                 | WorkerMessage::SandboxLost(_)
                 | WorkerMessage::RetryDue(_)
