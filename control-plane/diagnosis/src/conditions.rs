@@ -20,7 +20,9 @@ use copepod_upgrades::BuildInfo;
 
 use crate::{
     inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG},
-    refused_nodes, restores, visitors,
+    refused_nodes, restores,
+    terms::{in_own_terms, is_of_compose},
+    visitors,
 };
 
 /// Conditions that should hold, of built-in kinds, of those that follow Kubernetes' conventions, and of gateways.
@@ -203,6 +205,9 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Deployment", "Progressing", DEADLINE_EXCEEDED) if is_first_revision => {
             (Cause::RolloutStuck, "apply a fix; there is no earlier revision to roll back to")
         }
+        ("Deployment", "Progressing", DEADLINE_EXCEEDED) if is_of_compose(object) => {
+            (Cause::RolloutStuck, "apply a fix, or roll back its project with `copepod rollback NAME`")
+        }
         ("Deployment", "Progressing", DEADLINE_EXCEEDED) => {
             (Cause::RolloutStuck, "apply a fix, or roll back with `copepod rollout undo deployment/NAME`")
         }
@@ -218,9 +223,14 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ("Job", "Failed", _) if object.meta.annotations.contains_key(copepod_api::releases::MIGRATION) => {
             (Cause::JobFailed, "fix the error in the container's log; the next apply runs the migration again")
         }
-        ("Job", "Failed", _) => {
-            (Cause::JobFailed, "fix the error in the container's log, then delete the Job and apply it again")
-        }
+        ("Job", "Failed", _) => (
+            Cause::JobFailed,
+            in_own_terms(
+                object,
+                "fix the error in the container's log, then delete the Job and apply it again",
+                "fix the error in the container's log; the next apply runs the service again",
+            ),
+        ),
         ("Node", "Ready", TRIAL_FAILED) => (Cause::NodeNotReady, "run `copepod check` on the node"),
         ("Node", PODS_CANNOT_START, _) => (Cause::NodeUnhealthy, "the agent tries again every 10 s"),
         ("Node", CIDR_OVERLAP, _) => (Cause::NodeUnhealthy, ""),

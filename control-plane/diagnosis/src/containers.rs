@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Object, Timestamp,
-    compose::{AWAITS_VOLUMES, SERVICE_LABEL, UNINSPECTED_ANNOTATION_PREFIX, tasks},
+    compose::{AWAITS_VOLUMES, UNINSPECTED_ANNOTATION_PREFIX, tasks},
     events,
-    k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
+    k8s_openapi::{
+        api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Event, Pod},
+        apimachinery::pkg::util::intstr::IntOrString,
+    },
     persistent_volumes,
     pod::{
         obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
@@ -17,6 +20,8 @@ use copepod_api::{
     time::{SignedDuration, rfc3339},
 };
 use copepod_problems::{Cause, ContainerLogChoice, Finding};
+
+use crate::terms::{in_own_terms, is_of_compose};
 
 /// For how long a crash is mentioned after the container has recovered.
 const CRASH_MEMORY: SignedDuration = SignedDuration::from_hours(24);
@@ -69,16 +74,37 @@ impl PodEvidence<'_> {
             // It was restarted a moment ago, and will probably fail again.
             return Some(self.exit(container, crash, ContainerLogChoice::Previous));
         }
+        let read_log = self.read_log(name, ContainerLogChoice::Current);
         let finding = if self.is_init_step(name) {
             let message = "this init container is still running, and the other containers are waiting for it";
-            Finding::new(Cause::InitContainerRunning, self.object, message)
-                .cure("if it is a sidecar, set `restartPolicy: Always` on it")
+            let sidecar = in_own_terms(self.object, "; if it is a sidecar, set `restartPolicy: Always` on it", "");
+            Finding::new(Cause::InitContainerRunning, self.object, message).cure(format!("{read_log}{sidecar}"))
         } else {
             let message = format!("running but not ready: {}", probe.unwrap_or("no probe has succeeded yet"));
             Finding::new(Cause::ReadinessProbeFailed, self.object, message)
-                .cure("the pod receives no traffic until it is ready; check the probe in the pod spec")
+                .cure(format!("{read_log}; {}", self.readiness_advice(name)))
         };
         status::is_running(container).then_some(Finding { log: Some(ContainerLogChoice::Current), ..finding })
+    }
+
+    fn read_log(&self, container: &str, log: ContainerLogChoice) -> String {
+        let previous = if log == ContainerLogChoice::Previous { " --previous" } else { "" };
+        let key = &self.object.key;
+        format!("read its log with `copepod logs {} -c {container} -n {}{previous}`", key.name(), key.namespace())
+    }
+
+    /// A Compose service without a health check is ready when the port of its host name accepts connections.
+    fn readiness_advice(&self, container: &str) -> String {
+        let probe = self.container(container).and_then(|container| container.readiness_probe.as_ref());
+        match probe.and_then(|probe| probe.tcp_socket.as_ref()).map(|socket| &socket.port) {
+            _ if !is_of_compose(self.object) => {
+                "if it has started properly, check the probe in the pod spec".to_owned()
+            }
+            Some(IntOrString::Int(port)) => {
+                format!("it must listen on 0.0.0.0:{port}, or `x-copepod.port` must specify its port")
+            }
+            _ => "if it has started properly, check the `healthcheck` of the service or its image".to_owned(),
+        }
     }
 
     fn waiting(&self, container: &ContainerStatus) -> Option<Finding> {
@@ -104,8 +130,13 @@ impl PodEvidence<'_> {
                 Finding::new(Cause::ImagePullFailed, self.object, message).cure(self.pull_cure(kind, &container.image))
             }
             Some(StartObstacle::Config) if uninspected == Some(AWAITS_VOLUMES) => waits(None),
-            Some(StartObstacle::Config) => Finding::new(Cause::ContainerConfig, self.object, message)
-                .cure("create the missing object or key, or mark the reference as `optional: true`"),
+            Some(StartObstacle::Config) => {
+                Finding::new(Cause::ContainerConfig, self.object, message).cure(in_own_terms(
+                    self.object,
+                    "create the missing object or key, or mark the reference as `optional: true`",
+                    "fix what the message reports, and apply the Compose file again",
+                ))
+            }
             Some(StartObstacle::Volume { volume, kind: VolumeFailureKind::Lost }) => {
                 waits(self.lost_volume_cure(&volume, ""))
             }
@@ -121,7 +152,7 @@ impl PodEvidence<'_> {
         let node = self.node();
         let push = format!("run `copepod image push {image} -n {}`", self.object.key.namespace());
         let mut login = format!("run `{}`", login_command(image, self.object.key.namespace()));
-        if !self.object.meta.labels.contains_key(SERVICE_LABEL) {
+        if !is_of_compose(self.object) {
             login.push_str(" and replace the pod, or correct its imagePullSecrets");
         }
         let has_no_registry = image.split_once('/').is_some_and(|(host, _)| host == PLACEHOLDER_REGISTRY);
@@ -129,7 +160,10 @@ impl PodEvidence<'_> {
         match kind {
             PullFailureKind::NeverPull | PullFailureKind::RegistryUnreachable if has_no_registry => push,
             PullFailureKind::InvalidName => "use an image name of the form registry/name:tag".to_owned(),
-            PullFailureKind::NeverPull => format!("{push}, or set imagePullPolicy to IfNotPresent"),
+            PullFailureKind::NeverPull => {
+                let policy = in_own_terms(self.object, "imagePullPolicy to IfNotPresent", "`pull_policy: missing`");
+                format!("{push}, or set {policy}")
+            }
             PullFailureKind::NotFound => "check the image name and tag, or push the image to its registry".to_owned(),
             PullFailureKind::AccessDenied => format!("check the image name; if the image is private, {login}"),
             PullFailureKind::RegistryUnreachable => {
@@ -143,7 +177,8 @@ impl PodEvidence<'_> {
                 format!("serve the registry over TLS, or allow plain HTTP for it on {node}")
             }
             PullFailureKind::WrongArchitecture => {
-                format!("build the image for the architecture of {node}, or select other nodes by kubernetes.io/arch")
+                let selector = in_own_terms(self.object, "by kubernetes.io/arch", "with `platform`");
+                format!("build the image for the architecture of {node}, or select other nodes {selector}")
             }
             PullFailureKind::DiskFull => format!("free disk space on {node}"),
             PullFailureKind::DamagedImage => "build and push the image again".to_owned(),
@@ -187,7 +222,12 @@ impl PodEvidence<'_> {
              - bring the directory back on node {node}, for example by mounting its disk\n    \
              {promotion}- restore it from a backup: {restore}\n    \
              - give up the data: `copepod delete -n {namespace} pvc/{claim} pod/{name}`\n      \
-             A StatefulSet then creates a new PVC; for other workloads, apply the manifests again",
+             {afterwards}",
+            afterwards = in_own_terms(
+                self.object,
+                "A StatefulSet then creates a new PVC; for other workloads, apply the manifests again",
+                "Then apply the Compose file again",
+            ),
             restore = (self.restore)(&claim, flags),
             node = self.node(),
             name = self.object.key.name(),
@@ -207,9 +247,12 @@ impl PodEvidence<'_> {
         self.init_containers().any(|it| it.name == name && it.restart_policy.as_deref() != Some("Always"))
     }
 
+    fn container(&self, name: &str) -> Option<&Container> {
+        self.pod.spec.as_ref()?.containers.iter().chain(self.init_containers()).find(|it| it.name == name)
+    }
+
     fn memory_limit(&self, name: &str) -> Option<&str> {
-        let mut all = self.pod.spec.as_ref()?.containers.iter().chain(self.init_containers());
-        Some(&all.find(|it| it.name == name)?.resources.as_ref()?.limits.as_ref()?.get("memory")?.0)
+        Some(&self.container(name)?.resources.as_ref()?.limits.as_ref()?.get("memory")?.0)
     }
 
     /// Why the run `end` of a container has ended.
@@ -218,44 +261,44 @@ impl PodEvidence<'_> {
         // Nodes count an event that keeps repeating only every few minutes.
         let since = end.started_at.as_ref().and_then(|at| at.0.checked_sub(SignedDuration::from_mins(10)).ok());
         let probe = self.failed_probe(name, &["Liveness", "Startup"], since);
-        let previous = if log == ContainerLogChoice::Previous { " --previous" } else { "" };
-        let key = &self.object.key;
-        let read_log =
-            format!("read its log with `copepod logs {} -c {name} -n {}{previous}`", key.name(), key.namespace());
+        let limit_key =
+            in_own_terms(self.object, "resources.limits.memory", "`mem_limit` or `deploy.resources.limits`");
         let (cause, what, cure) = match (end.reason.as_deref().unwrap_or_default(), probe, end.exit_code) {
             ("OOMKilled", ..) => match self.memory_limit(name) {
                 Some(limit) => (
                     Cause::OutOfMemory,
                     format!("killed for exceeding its memory limit ({limit})"),
-                    "raise resources.limits.memory, or reduce the application's memory use",
+                    format!("raise {limit_key}, or reduce the application's memory use"),
                 ),
                 None => (
                     Cause::OutOfMemory,
                     format!("killed because its pod or node {} ran out of memory", self.node()),
-                    "if it leaks, set resources.limits.memory (mem_limit in Compose); otherwise add memory or a node",
+                    format!("if it leaks, set {limit_key}; otherwise add memory or a node"),
                 ),
             },
             ("StartError" | "ContainerCannotRun", ..) => {
                 let message = format!("failed to start: {}", end.message.as_deref().unwrap_or_default());
+                let keys = in_own_terms(self.object, "command and args", "`entrypoint` and `command`");
                 return Finding::new(Cause::StartFailed, self.object, message)
-                    .cure("check that command and args name an executable in the image");
+                    .cure(format!("check that {keys} name an executable in the image"));
             }
             (status::ENDED_WITH_MACHINE, ..) => (
                 Cause::Exited,
                 format!("ended when node {} restarted", self.node()),
-                "if nobody restarted that machine, read its system log",
+                "if nobody restarted that machine, read its system log".to_owned(),
             ),
             (_, Some(probe), 0 | 137 | 143) => (
                 Cause::LivenessProbeFailed,
                 format!("killed after a failed probe: {probe}"),
-                "allow more time (failureThreshold or a startupProbe), or fix the endpoint that the probe checks",
+                "allow more time (failureThreshold or a startupProbe), or fix the endpoint that the probe checks"
+                    .to_owned(),
             ),
-            (_, _, 0) => (
-                Cause::Exited,
-                "exited with code 0".to_owned(),
-                "a server process must stay in the foreground; use a Job for a task that finishes",
-            ),
-            (_, _, code) => (Cause::Exited, format!("exited with code {code}"), read_log.as_str()),
+            (_, _, 0) => {
+                let task = in_own_terms(self.object, "use a Job", "use `deploy.mode: replicated-job`");
+                let cure = format!("a server process must stay in the foreground; {task} for a task that finishes");
+                (Cause::Exited, "exited with code 0".to_owned(), cure)
+            }
+            (_, _, code) => (Cause::Exited, format!("exited with code {code}"), self.read_log(name, log)),
         };
         let times = match container.restart_count {
             ..=0 => String::new(),

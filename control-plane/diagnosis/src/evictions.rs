@@ -15,7 +15,7 @@ use copepod_problems::{Cause, Finding, FindingSubject};
 use copepod_store::View;
 use serde::Deserialize;
 
-use crate::inquiry::Inquiry;
+use crate::{inquiry::Inquiry, terms::is_of_compose};
 
 /// The reason of an evicted pod, and of the event about it.
 pub const EVICTED: &str = "Evicted";
@@ -71,14 +71,18 @@ pub fn recent_evictions(
 }
 
 /// Returns what to do about an eviction. The message has the kubelet's wording, and is all that a pod's status keeps.
-pub fn eviction_fix(message: &str) -> &'static str {
-    if message.contains("resource: memory") {
-        "if it leaks, set resources.limits.memory (mem_limit in Compose), so that it restarts before the node runs \
-         short; if it needs that much, request it (mem_reservation) and add memory or a node"
+pub fn eviction_fix(view: &View, pod_or_workload: &Key, message: &str) -> &'static str {
+    let is_of_compose = view.object(pod_or_workload).is_some_and(|object| is_of_compose(object));
+    if message.contains("resource: memory") && is_of_compose {
+        "if it leaks, set `mem_limit`, so that it restarts before the node runs short; if it needs that much, set \
+         `mem_reservation` and add memory or a node"
+    } else if message.contains("resource: memory") {
+        "if it leaks, set resources.limits.memory, so that it restarts before the node runs short; if it needs that \
+         much, request it and add memory or a node"
     } else if message.contains("resource: pids") {
         "find out why it starts so many processes or threads, or lower the agent's podPidsLimit"
     } else if message.contains("resource: ") {
-        "make it delete its temporary files, or keep them in a PVC on a disk with enough space"
+        "make it delete its temporary files, or keep them in a volume on a disk with enough space"
     } else if message.contains("limit") {
         "make it write less, or raise that limit"
     } else {
@@ -112,7 +116,8 @@ pub(crate) fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
 
     for eviction in evictions.into_iter().take(EXPLAINED_MAX) {
         let message = format!("evicted from node {}: {}", eviction.node, eviction.message);
-        let finding = Finding::new(Cause::RejectedByNode, object, message).cure(eviction_fix(&eviction.message));
+        let fix = eviction_fix(inquiry.view, &eviction.workload.key(), &eviction.message);
+        let finding = Finding::new(Cause::RejectedByNode, object, message).cure(fix);
         inquiry.findings.push(Finding { object: eviction.pod, past: Some(eviction.at), ..finding });
     }
 }

@@ -11,6 +11,8 @@ use copepod_api::{
 use copepod_problems::{Cause, Finding};
 use copepod_store::View;
 
+use crate::terms::in_own_terms;
+
 fn mesh_info(node: &Object) -> Option<NodeMeshInfo> {
     node.meta.annotations.get(MESH_ANNOTATION).map(NodeMeshInfo::parse)
 }
@@ -24,12 +26,13 @@ pub fn explain(view: &View, service: &Object, pods: &[(&Object, Pod)]) -> Option
         let others = view.objects(&NODES, None).filter_map(|other| mesh_info(other));
         let n_cut_off =
             others.filter(|other| is_hidden_by_nat(other, &host) && !tunnels_to_host(other, (address, &host))).count();
+        let setting = in_own_terms(object, "hostNetwork", "`network_mode: host`");
         let message = format!(
-            "pod {} uses hostNetwork on node {node}, which is behind NAT: {n_cut_off} of the other nodes reach its address \
-             {address} only if a private network or VPN leads there",
+            "pod {} uses {setting} on node {node}, which is behind NAT: {n_cut_off} of the other nodes reach its \
+             address {address} only if a private network or VPN leads there",
             object.key.name()
         );
-        let cure = "if none does, remove hostNetwork from the pod, or set `encryption: always` on its node";
+        let cure = format!("if none does, remove {setting}, or set `encryption: always` on the node");
         (n_cut_off > 0).then(|| Finding::new(Cause::NotServed, service, message).cure(cure))
     })
 }

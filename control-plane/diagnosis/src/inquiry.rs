@@ -11,6 +11,8 @@ use copepod_controllers::ALL;
 use copepod_problems::{Cause, Finding};
 use copepod_store::View;
 
+use crate::terms::in_own_terms;
+
 /// The reason of an event about a panic, and the condition of a node whose agent had one.
 pub const INTERNAL_ERROR: &str = "InternalError";
 
@@ -183,13 +185,17 @@ fn refusal(object: &Object, message: &str, cause: Option<RefusalCause>) -> Findi
         Some(RefusalCause::QuotaExceeded) => {
             "check usage with `copepod describe resourcequota`; this resumes once the quota allows it"
         }
-        Some(RefusalCause::QuotaRequiresResources) => {
-            "set the listed requests and limits in the pod template (in Compose: `deploy.resources`), or set defaults \
-             with a LimitRange"
-        }
-        Some(RefusalCause::PodSecurity) => {
-            "set the listed fields in the securityContext, or change the namespace's Pod Security level"
-        }
+        Some(RefusalCause::QuotaRequiresResources) => in_own_terms(
+            object,
+            "set the listed requests and limits in the pod template, or set defaults with a LimitRange",
+            "set `deploy.resources.reservations` for the listed requests, and `deploy.resources.limits` for the limits",
+        ),
+        Some(RefusalCause::PodSecurity) => in_own_terms(
+            object,
+            "set the listed fields in the securityContext, or change the namespace's Pod Security level",
+            "restrict the service, for example with `user`, `cap_drop` and `security_opt`, or change the namespace's \
+             Pod Security level",
+        ),
         Some(RefusalCause::ServiceAccountNotFound) => "create the ServiceAccount, or change spec.serviceAccountName",
         Some(RefusalCause::PriorityClassNotFound) => "create the PriorityClass, or change spec.priorityClassName",
         Some(RefusalCause::NotPermitted) | None => "fix the reported error; the controller retries automatically",

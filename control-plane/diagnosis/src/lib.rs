@@ -29,6 +29,7 @@ mod scalable_workloads;
 mod services;
 mod split_volumes;
 mod standbys;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod visitors;
@@ -57,6 +58,7 @@ pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
 pub use lost_volumes::node_without_volume;
 pub use scalable_workloads::ScalableWorkload;
 pub use standbys::standby_problem;
+pub use terms::{in_own_terms, is_of_compose};
 
 /// How many objects that hold up the deletion of a namespace are named.
 const HOLDERS_MAX: usize = 10;

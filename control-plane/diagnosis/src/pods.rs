@@ -13,7 +13,8 @@ use copepod_api::{
 use copepod_problems::{Cause, Finding};
 
 use crate::{
-    containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores, split_volumes, volume_operations,
+    containers::PodEvidence, evictions, inquiry::Inquiry, lost_volumes, restores, split_volumes, terms::in_own_terms,
+    volume_operations,
 };
 
 /// How many pods of one owner are examined. The others usually have the same problems.
@@ -73,7 +74,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
     let message = pod.status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or_default();
     if phase == PodPhase::Failed && !reason.is_empty() {
         let cure = match reason {
-            evictions::EVICTED => evictions::eviction_fix(message),
+            evictions::EVICTED => evictions::eviction_fix(inquiry.view, &object.key, message),
             _ => "a failed pod does not start again; correct what the message names, and replace the pod",
         };
         return inquiry
@@ -191,7 +192,11 @@ fn explain_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
                          runs `copepod volume list` and `copepod volume adopt ID`",
                         object.key.namespace()
                     ))
-                    .cure("otherwise create the PVC, or correct its name in the pod's volumes"),
+                    .cure(in_own_terms(
+                        object,
+                        "otherwise create the PVC, or correct its name in the pod's volumes",
+                        "otherwise apply the Compose file again; an `external` volume needs `copepod create volume`",
+                    )),
             ),
             None => (),
         }

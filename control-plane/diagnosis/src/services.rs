@@ -21,7 +21,7 @@ use copepod_store::View;
 
 use crate::{
     conditions::PODS_UNREACHABLE, dependencies, hidden_hosts, inquiry::Inquiry, pods, port_conflicts,
-    scalable_workloads::ScalableWorkload,
+    scalable_workloads::ScalableWorkload, terms::in_own_terms,
 };
 
 /// How many backends of one route, and how many pods of one Service, are examined.
@@ -170,7 +170,11 @@ fn nothing_selected(service: &Object, selector: &BTreeMap<String, String>, pods:
     }
     let nearest: Vec<String> = nearest.into_iter().take(3).map(|(_, labels)| labels).collect();
     finding.details.extend((!nearest.is_empty()).then(|| format!("the nearest labels are {}", nearest.join("; "))));
-    finding.cure("correct spec.selector, or start the workload that it selects")
+    finding.cure(in_own_terms(
+        service,
+        "correct spec.selector, or start the workload that it selects",
+        "if its service was deleted, apply the Compose file again",
+    ))
 }
 
 /// The ports that a pod declares for the protocol of a Service's port.
@@ -217,7 +221,11 @@ fn wrong_target(service: &Object, port: &ServicePort, pods: &[(&Object, Pod)]) -
         ),
     };
     let message = format!("port {} has targetPort {target}, but its pods declare {known}, {effect}", port.port);
-    Some(Finding::new(Cause::TargetPort, service, message).cure(cure))
+    Some(Finding::new(Cause::TargetPort, service, message).cure(in_own_terms(
+        service,
+        cure,
+        "list the port that the application listens on in `expose` or `ports`",
+    )))
 }
 
 /// Whether the NetworkPolicies of a pod admit no source at all to the target of a port.

@@ -677,7 +677,8 @@ fn a_container_that_awaits_the_volumes_of_its_image_gets_no_advice_about_referen
 fn a_pod_on_a_node_reports_why_its_pvc_is_not_bound() {
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
     let spec = json!({"nodeName": "n1", "containers": [{"name": "main"}], "volumes": volumes});
-    let claim = json!({"spec": {"accessModes": ["ReadWriteMany"], "storageClassName": "local"}, "status": {"phase": "Pending"}});
+    let request = json!({"accessModes": ["ReadWriteMany"], "storageClassName": "local"});
+    let claim = json!({"spec": request, "status": {"phase": "Pending"}});
     let class = json!({"provisioner": persistent_volumes::LOCAL_PROVISIONER});
     let objects = vec![
         object("pods", "Pod", "web", json!({"spec": spec, "status": {"phase": "Pending"}})),
@@ -688,4 +689,43 @@ fn a_pod_on_a_node_reports_why_its_pvc_is_not_bound() {
     let findings = found_by(&|_| true, objects);
     assert_eq!(findings[0].cures, ["fix what keeps the PVC data from being bound"]);
     assert!(findings[1].message.contains("use ReadWriteOnce"), "{findings:?}");
+}
+
+#[test]
+fn advice_for_a_compose_service_uses_the_keys_of_its_file() {
+    let cures = |mut spec: Value, state: Value, end: Value| {
+        spec["containers"][0]["name"] = json!("main");
+        let container = json!({"name": "main", "image": "web", "state": state, "lastState": {"terminated": end}});
+        let status = json!({"phase": "Running", "containerStatuses": [container]});
+        let metadata = json!({"labels": {copepod_api::compose::PROJECT_LABEL: "shop"}});
+
+        let pod = object("pods", "Pod", "web", json!({"metadata": metadata, "spec": spec, "status": status}));
+        found_by(&|_| true, vec![pod]).remove(0).cures.concat()
+    };
+    let running = |probe: Value| {
+        cures(json!({"nodeName": "n1", "containers": [{"readinessProbe": probe}]}), json!({"running": {}}), Value::Null)
+    };
+    let crashed = |end: Value| {
+        cures(json!({"nodeName": "n1", "containers": [{}]}), json!({"waiting": {"reason": "CrashLoopBackOff"}}), end)
+    };
+    let unscheduled = |spec: Value| cures(spec, Value::Null, Value::Null);
+
+    for (cure, expected) in [
+        (
+            running(json!({"tcpSocket": {"port": 8080}})),
+            "`copepod logs web -c main -n shop`; it must listen on 0.0.0.0:8080",
+        ),
+        (running(json!({"exec": {"command": ["true"]}})), "`healthcheck`"),
+        (crashed(json!({"exitCode": 137, "reason": "OOMKilled"})), "`mem_limit`"),
+        (crashed(json!({"exitCode": 128, "reason": "StartError"})), "`entrypoint`"),
+        (crashed(json!({"exitCode": 0})), "`deploy.mode: replicated-job`"),
+        (unscheduled(json!({"nodeSelector": {"disk": "ssd"}, "containers": [{}]})), "`deploy.placement.constraints`"),
+        (unscheduled(json!({"containers": [{"resources": {"requests": {"cpu": "64"}}}]})), "cpu reservation"),
+    ] {
+        assert!(cure.contains(expected), "{cure}");
+        assert!(
+            ["probe", "spec", "nodeSelector", "request"].iter().all(|term| !cure.replace("specify", "").contains(term)),
+            "{cure}"
+        );
+    }
 }

@@ -19,6 +19,7 @@ use crate::{
     conditions,
     inquiry::Inquiry,
     pods,
+    terms::in_own_terms,
 };
 
 /// What a diagnosis needs of a workload, whatever its kind.
@@ -35,7 +36,9 @@ impl Workload {
         let suspended = |suspend: Option<bool>| {
             let finding = || Finding::new(Cause::Suspended, object, "it is suspended");
             let resume = || patch_command(&object.key, &json!({"spec": {"suspend": false}}));
-            (suspend == Some(true)).then(|| finding().cure(format!("resume it with `{}`", resume())))
+            let in_file = "resume it by applying the service without `deploy.replicas: 0`";
+            let cure = || in_own_terms(object, format!("resume it with `{}`", resume()), in_file.to_owned());
+            (suspend == Some(true)).then(|| finding().cure(cure()))
         };
         let mut workload = Workload::default();
         match &*object.key.resource.plural {
@@ -50,12 +53,7 @@ impl Workload {
                 let DaemonSet { spec, status, .. } = inquiry.decode(object)?;
                 let has_no_node =
                     status.is_some_and(|it| it.observed_generation.is_some() && it.desired_number_scheduled == 0);
-                workload.idleness = has_no_node.then(|| {
-                    Finding::new(Cause::NoEligibleNode, object, "no node is eligible to run its pods").cure(
-                        "label a node to match the nodeSelector and affinity (`copepod label node/NAME KEY=VALUE`), \
-                         or add tolerations for the nodes' taints",
-                    )
-                });
+                workload.idleness = has_no_node.then(|| no_eligible_node(object));
                 workload.template = Some(spec?.template);
             }
             "jobs" => {
@@ -100,6 +98,14 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) -> BTreeMap<St
         inquiry.ask_controllers(object, &[]);
     }
     template.and_then(|template| template.metadata?.labels).unwrap_or_default()
+}
+
+fn no_eligible_node(daemon_set: &Object) -> Finding {
+    let wanted = in_own_terms(daemon_set, "the nodeSelector and affinity", "`deploy.placement.constraints`");
+    let taints = in_own_terms(daemon_set, "add tolerations for", "remove");
+    let cure =
+        format!("label a node to match {wanted} (`copepod label node/NAME KEY=VALUE`), or {taints} the nodes' taints");
+    Finding::new(Cause::NoEligibleNode, daemon_set, "no node is eligible to run its pods").cure(cure)
 }
 
 fn explain_dependents<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {

@@ -197,6 +197,30 @@ impl FilterReason<'_> {
         })
     }
 
+    /// The same for a pod of a Compose service, in the terms of its file.
+    pub fn compose_cure(&self) -> Option<&'static str> {
+        let general = self.cure()?;
+        Some(match self {
+            FilterReason::NodeAffinity => {
+                "label a node with `copepod label node/NAME KEY=VALUE`, or change `deploy.placement.constraints` or \
+                 `platform`"
+            }
+            FilterReason::Taint { key, .. } if *key != UNINITIALIZED_TAINT => "remove the node's taint, or its cause",
+            FilterReason::Insufficient("cpu" | "memory") => {
+                "lower `deploy.resources.reservations` or `mem_reservation`, or add a node"
+            }
+            FilterReason::Port(_) => {
+                "only one container per node can use a host port; publish it without `mode: host` or a host address"
+            }
+            FilterReason::ExistingAntiAffinity | FilterReason::PodAntiAffinity => {
+                "add a node, lower `deploy.replicas`, or remove `max_replicas_per_node`"
+            }
+            FilterReason::PodAffinity => "start the services that share its volumes, or make their node fit",
+            FilterReason::NoVolume | FilterReason::NoStorage => "add storage, or lower `x-copepod.size` of the volume",
+            _ => general,
+        })
+    }
+
     /// The detail if there is one, else the general text.
     pub fn description(&self, table: &NodeTable, shape: &PodShape, row: usize) -> String {
         self.detail(table, shape, row).unwrap_or_else(|| self.text())

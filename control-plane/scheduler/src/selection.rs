@@ -5,7 +5,9 @@ pub(crate) mod heaps;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use copepod_api::{
-    ClusterLevel, Key, Plan, drain,
+    ClusterLevel, Key, Plan,
+    compose::PROJECT_LABEL,
+    drain,
     reboots::{RebootPhase, RollingReboot},
     resource::{CONFIG_MAPS, NODES},
 };
@@ -265,6 +267,8 @@ fn work_in_progress(view: &View, node: &str) -> Option<&'static str> {
 pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
     let counts = PreFilterState::of(table, view, shape);
     let context = counts.context(table, shape);
+    let is_of_compose = shape.labels.contains_key(PROJECT_LABEL);
+    let cure_of = |reason: &FilterReason<'_>| if is_of_compose { reason.compose_cure() } else { reason.cure() };
     let mut n_fit = 0;
     let mut n_named = 0;
     let mut lines = vec![String::new()];
@@ -284,7 +288,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
             let description: Vec<String> =
                 reasons.iter().map(|reason| reason.description(context.table, context.shape, row)).collect();
             lines.push(format!("{node}: {}", description.join(", ")));
-            reasons.iter().filter_map(FilterReason::cure).for_each(|cure| plan.advise(cure));
+            reasons.iter().filter_map(cure_of).for_each(|cure| plan.advise(cure));
             if n_named < NAMED_NODES_MAX
                 && let Some(cure) = node_cure(&context, view, row)
             {
@@ -300,8 +304,9 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
     lines[0] = format!("{n_fit} of {} nodes fit", table.count());
     if let Some((name, free, Reverse(row))) = roomiest.filter(|(_, free, _)| *free > 0) {
         let (free, node) = (fit_error::quantity(name, free), table.name(row));
-        plan.cures.retain(|cure| Some(cure.as_str()) != FilterReason::Insufficient(name).cure());
-        plan.advise(format!("lower the {name} request to {free} or less to fit on {node}, or add a node"));
+        plan.cures.retain(|cure| Some(cure.as_str()) != cure_of(&FilterReason::Insufficient(name)));
+        let setting = if is_of_compose { "reservation" } else { "request" };
+        plan.advise(format!("lower the {name} {setting} to {free} or less to fit on {node}, or add a node"));
     }
     plan.cures.retain(|_| n_fit == 0);
     Plan { reasons: lines, ..plan }

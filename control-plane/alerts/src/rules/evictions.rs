@@ -15,11 +15,11 @@ pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
         by_workload.entry(eviction.workload.clone()).or_default().push(eviction);
     }
 
-    by_workload.into_values().filter_map(|evictions| symptom(&evictions)).collect()
+    by_workload.into_values().filter_map(|evictions| symptom(view, &evictions)).collect()
 }
 
 /// Describes the latest of a workload's evictions, and counts the others.
-fn symptom(evictions: &[RecentEviction]) -> Option<Symptom> {
+fn symptom(view: &View, evictions: &[RecentEviction]) -> Option<Symptom> {
     let (latest, earlier) = evictions.split_first()?;
     let others = match earlier.len() {
         0 => String::new(),
@@ -27,7 +27,8 @@ fn symptom(evictions: &[RecentEviction]) -> Option<Symptom> {
     };
 
     let message = format!("{} was evicted from node {}{others}: {}", latest.pod, latest.node, latest.message);
-    Some(Symptom::new(AlertRule::POD_EVICTED, latest.workload.clone(), message, eviction_fix(&latest.message)))
+    let fix = eviction_fix(view, &latest.workload.key(), &latest.message);
+    Some(Symptom::new(AlertRule::POD_EVICTED, latest.workload.clone(), message, fix))
 }
 
 #[cfg(test)]

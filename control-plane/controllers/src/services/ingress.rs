@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Object, Plan, Timestamp, TypedObject, User, ingress,
+    Key, Object, Plan, Timestamp, TypedObject, User,
+    compose::PROJECT_LABEL,
+    ingress,
     k8s_openapi::api::{
         core::v1::Service,
         discovery::v1::{Endpoint, EndpointSlice},
@@ -297,12 +299,11 @@ fn taken_ports(view: &View) -> Option<String> {
 
 /// What a request would miss on its way: services, their ports and pods, and certificates.
 fn explain_missing(plan: &mut Plan, view: &View, ingress: &TypedObject<Ingress>) {
-    let namespace = ingress.key().namespace();
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let paths = rules.flat_map(|rule| rule.http.iter().flat_map(|http| &http.paths));
     let default = ingress.spec.as_ref().and_then(|spec| spec.default_backend.as_ref());
     let backends = paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref());
-    let services = backends.filter_map(|backend| missing_of_service(plan, view, namespace, backend));
+    let services = backends.filter_map(|backend| missing_of_service(plan, view, ingress, backend));
     let reasons: BTreeSet<String> = services.chain(certificates::reasons(view, ingress)).collect();
     let remarks = ingress::tls_secrets(ingress).map(|secret| certificates::own_authority_remark(&secret));
     plan.remarks.extend(remarks.filter(|remark| reasons.contains(remark)));
@@ -312,12 +313,17 @@ fn explain_missing(plan: &mut Plan, view: &View, ingress: &TypedObject<Ingress>)
 fn missing_of_service(
     plan: &mut Plan,
     view: &View,
-    namespace: &str,
+    ingress: &TypedObject<Ingress>,
     backend: &IngressServiceBackend,
 ) -> Option<String> {
+    let namespace = ingress.key().namespace();
     let name = &backend.name;
     let Some(service) = view.get::<Service>(namespace, name) else {
-        plan.advise("create the Service in the namespace of the Ingress, or correct the backend's name");
+        if ingress.meta().labels.contains_key(PROJECT_LABEL) {
+            plan.advise("apply the Compose file again, which creates the Service");
+        } else {
+            plan.advise("create the Service in the namespace of the Ingress, or correct the backend's name");
+        }
         return Some(format!("there is no Service {name}"));
     };
     let (number, named) = backend.port.as_ref().map_or((None, None), |port| (port.number, port.name.as_ref()));

@@ -1,8 +1,8 @@
 //! Symptoms that are too costly to look for every few seconds: full volumes, and certificates.
 //!
 //! The leader reads the metrics of one node after the other, so the load is the same in a cluster of any size, and a
-//! round takes longer in a large one. A new leader begins at once, because `status` has no verdict until the first round
-//! has finished. A request to a node waits for that node to reconnect.
+//! round takes longer in a large one. A new leader begins at once, because `status` has no verdict until the first
+//! round has finished. A request to a node waits for that node to reconnect.
 
 use std::{
     collections::BTreeMap,
@@ -21,8 +21,8 @@ use copepod_api::{
 };
 use copepod_apiserver::{Tunnels, own_requests::get_from_node};
 use copepod_base::{disk::DiskPolicy, lock, task};
-use copepod_diagnosis::FindingSubject;
-use copepod_store::ClusterStore;
+use copepod_diagnosis::{FindingSubject, in_own_terms};
+use copepod_store::{ClusterStore, View};
 use tokio::sync::Notify;
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -67,9 +67,7 @@ impl MeasuredSymptoms {
             for node in nodes {
                 // A node that does not answer keeps its last result.
                 if let Ok(page) = get_from_node(tunnels, &node, "/metrics").await {
-                    let mut symptoms = volume_symptoms(&String::from_utf8_lossy(&page));
-                    let view = store.view();
-                    symptoms.retain(|symptom| view.object(&symptom.source).is_some());
+                    let symptoms = volume_symptoms(&store.view(), &String::from_utf8_lossy(&page));
                     lock(&self.by_node).insert(node, symptoms);
                 }
                 tokio::time::sleep(PAUSE_BETWEEN_NODES).await;
@@ -81,7 +79,7 @@ impl MeasuredSymptoms {
     }
 }
 
-fn volume_symptoms(page: &str) -> Vec<Symptom> {
+fn volume_symptoms(view: &View, page: &str) -> Vec<Symptom> {
     let by_labels = |name: &str| samples(page, name).collect_map::<BTreeMap<_, _>>();
     let percent = |free: f64, size: f64| (100.0 * (size - free) / size).floor();
     let mut symptoms = Vec::new();
@@ -97,11 +95,12 @@ fn volume_symptoms(page: &str) -> Vec<Symptom> {
             }
             let [namespace, name] =
                 ["namespace", "persistentvolumeclaim"].map(|it| labels.get(it).map_or("", String::as_str));
-            let claim =
-                FindingSubject::new(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name), "PersistentVolumeClaim");
+            let Some(claim) = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name)) else { continue };
             let message = format!("{} % of the volume's {what} are used", percent(free, *size));
-            let cure = "delete data, or raise spec.resources.requests.storage of the PVC";
-            symptoms.push(Symptom::new(AlertRule::VOLUME_FILLING, claim, message, cure));
+            let size =
+                in_own_terms(claim, "spec.resources.requests.storage of the PVC", "`x-copepod.size` of the volume");
+            let cure = format!("delete data, or raise {size}");
+            symptoms.push(Symptom::new(AlertRule::VOLUME_FILLING, FindingSubject::of(claim), message, &cure));
         }
     }
     symptoms
@@ -114,6 +113,9 @@ fn is_short(free: f64, size: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use copepod_api::{EncodedObject, Object, Revision};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -124,13 +126,20 @@ mod tests {
                 "kubelet_volume_stats_available_bytes{labels} {free}\nkubelet_volume_stats_capacity_bytes{labels} {size}\n"
             )
         };
+        let claims = ["unlimited", "full", "fine"].map(|name| {
+            let claim =
+                json!({"kind": "PersistentVolumeClaim", "metadata": {"namespace": "shop", "name": name, "uid": name}});
+            let key = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", name);
+            Object::store(key, &EncodedObject::encode(&claim), Revision(1)).unwrap()
+        });
+        let view = View::restore(Revision(1), Timestamp::UNIX_EPOCH, claims);
         let found = |free: u32| {
             let disk = format!(
                 "copepod_node_filesystem_size_bytes{{path=\"/a\"}} 1000\ncopepod_node_filesystem_avail_bytes{{path=\"/a\"}} {free}\n"
             );
             let page =
                 [disk, volume("unlimited", free, 1000), volume("full", 5, 100), volume("fine", 20, 100)].concat();
-            let symptoms = volume_symptoms(&page).into_iter();
+            let symptoms = volume_symptoms(&view, &page).into_iter();
             symptoms.map(|it| format!("{}: {}", it.object, it.text.unwrap().0)).collect::<Vec<_>>()
         };
         let full = "persistentvolumeclaim/full: 95 % of the volume's bytes are used";
