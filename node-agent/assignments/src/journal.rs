@@ -117,6 +117,11 @@ impl Journal {
         self.file.timer.is_slow(Instant::now())
     }
 
+    /// Whether the file can be opened for writing. This writes nothing, and fails once the kernel has given up the disk.
+    pub fn is_writable(&self) -> bool {
+        options().open(self.path()).is_ok()
+    }
+
     pub fn get(&self, key: &str) -> io::Result<Option<Vec<u8>>> {
         let index = lock(&self.file.index);
         let Some(value) = index.values.get(key) else { return Ok(None) };

@@ -264,6 +264,10 @@ impl AssignmentStore {
         Ok(n_bytes)
     }
 
+    pub fn is_writable(&self) -> bool {
+        self.journal.is_writable()
+    }
+
     /// Writes the changed objects together with a revision.
     fn mark(&mut self, view: &NodeView, revision: u64) -> io::Result<()> {
         // What is left out is only in memory, so the next agent requests everything.

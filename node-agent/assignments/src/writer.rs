@@ -23,6 +23,9 @@ use crate::{
 /// The backoff after assignments could not be written to disk.
 const WRITE_AGAIN: Duration = Duration::from_secs(2);
 
+/// How often an agent that has nothing to write checks that it could, so that an idle node notices a failed disk.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
 /// How fast endpoints and routes may be written to disk. A few changes are written as they come. Many wait until the
 /// time that the last write stands for has passed, and are written together.
 const WRITE_BYTES_A_SECOND: f64 = 4.0 * 1024.0;
@@ -117,7 +120,10 @@ impl Assignments {
     /// Writes what was not written as it came. Runs for as long as the agent does.
     pub async fn keep_written(&self) {
         loop {
-            self.unwritten.notified().await;
+            let is_idle = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.unwritten.notified()).await.is_err();
+            if is_idle && lock(&self.store).is_writable() {
+                continue;
+            }
 
             let acted = Instant::now() + if self.is_one_of_many() { ACT_FIRST } else { Duration::ZERO };
             loop {
