@@ -47,7 +47,8 @@ fn check_firewall(roles: &MachineRoles, distribution: Distribution) -> MachineCh
         fix += &format!("; with several nodes, also `{}`", firewall.command_to_open(&between_nodes));
     }
 
-    let found = format!("{firewall} filters incoming connections, which only another machine can test");
+    let needed = ports.iter().map(FirewallPort::to_string).collect::<Vec<_>>().join(", ");
+    let found = format!("{firewall} filters incoming connections; only another machine can test {needed}");
     MachineCheck { name: NAME, outcome: CheckOutcome::Note, found, fix }
 }
 
