@@ -278,11 +278,12 @@ impl<'a> Assembly<'a> {
     /// The Kubernetes API, and what every user may ask beside it.
     fn api_routes(&self, services: &LeaderContext) -> ServerRoutes {
         let memory_peaks = self.memory_peaks.clone();
+        let replica = self.opened.replica.clone();
         let authority = self.opened.authority.clone();
         let config = ApiServerConfig {
             oidc: self.oidc.clone(),
             plan: Some(Arc::new(move |view, requests, may_read, is_awaited| {
-                plan::plan(view, requests, &memory_peaks.current(), may_read, is_awaited)
+                plan::plan(view, requests, &memory_peaks.current(), replica.members(), may_read, is_awaited)
             })),
             forwarder: Some(self.forwarder.clone()),
             lease_readers: Some(self.lease_readers(services).hook()),

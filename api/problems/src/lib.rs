@@ -18,7 +18,10 @@ pub use alerts::{ALERTS_NAMESPACE, Alert, AlertReceiver, AlertSilence, LEDGER_CO
 pub use disks::{DiskConsumer, DiskConsumerKind, MachineDisk, MachineDisks};
 pub use finding::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use messages::{AlertMessage, render};
-pub use node_loss::{LossOutcome, LossReport, MemoryShortfall, NodeLoss, QuorumAfterLoss, VolumeLoss, WorkloadLoss};
+pub use node_loss::{
+    CheckedRebootPlan, LossOutcome, LossReport, MemoryShortfall, NodeLoss, OutageChecks, QuorumAfterLoss, VolumeLoss,
+    WorkloadLoss,
+};
 pub use outages::ControlPlaneOutage;
 pub use reboot_record::RebootRecord;
 pub use refused_nodes::refused_nodes_key;

@@ -1,10 +1,12 @@
-//! What the failure of each node would lead to, as `/copepod/v1/node-loss` serves it.
+//! What the failure of each node would lead to, as `/copepod/v1/node-loss` serves it, and the checks that the plans of
+//! drains and reboots share with it.
 
 mod texts;
 
 use copepod_api::{
     Key, Timestamp,
     json::{self, set_field},
+    reboots::RebootPlan,
     resource::{NODES, PODS},
 };
 use serde::{Deserialize, Serialize};
@@ -33,13 +35,34 @@ pub struct NodeLoss {
     pub is_only_node: bool,
     /// The workloads that lose pods, except Jobs and DaemonSets.
     pub workloads: Vec<WorkloadLoss>,
-    pub volumes: Vec<VolumeLoss>,
-    /// The nodes that get replacements and do not have the memory for them.
-    pub shortages: Vec<MemoryShortfall>,
     /// The other Ready nodes that take no replacements because they are cordoned.
     pub cordoned: Vec<String>,
-    /// Set if the machine also runs a voting server.
+    #[serde(flatten)]
+    pub checks: OutageChecks,
+}
+
+/// The state of the cluster while some machines are off, whether they have failed or were drained.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutageChecks {
+    /// The nodes that get replacements and do not have the memory for them.
+    pub shortages: Vec<MemoryShortfall>,
+    /// Set if the machines also run a voting server.
     pub quorum: Option<QuorumAfterLoss>,
+    pub volumes: Vec<VolumeLoss>,
+    /// The addresses at which sites or ports are published, and that no other machine takes over.
+    pub addresses: Vec<String>,
+}
+
+/// The response to `RebootCommand::Plan`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CheckedRebootPlan {
+    #[serde(flatten)]
+    pub plan: RebootPlan,
+    /// Whether the effects include the `OutageChecks`. Servers of version 0.4.0 do not make them.
+    #[serde(default)]
+    pub is_checked: bool,
 }
 
 /// What happens to one workload.
@@ -60,6 +83,8 @@ pub struct WorkloadLoss {
     pub reason: String,
     /// It has several replicas, all of them are on this node, and nothing ties them to it.
     pub is_concentrated: bool,
+    /// The names of the PVCs that the lost pods use.
+    pub claims: Vec<String>,
 }
 
 /// What becomes of the pods that a workload loses.
@@ -82,7 +107,7 @@ pub enum LossOutcome {
     Unknown,
 }
 
-/// A local volume that is down with its node.
+/// A volume that is down with its node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct VolumeLoss {
@@ -130,18 +155,15 @@ impl NodeLoss {
         self.workloads.iter().any(WorkloadLoss::is_at_risk)
     }
 
-    pub fn loses_quorum(&self) -> bool {
-        self.quorum.is_some_and(|quorum| quorum.remaining <= quorum.voters / 2)
-    }
-
-    /// Records the quorum. Without one no controller runs, so the replacements of the rehearsal are never created.
-    pub fn set_quorum(&mut self, quorum: Option<QuorumAfterLoss>) {
-        self.quorum = quorum;
-        if !self.loses_quorum() {
+    /// Records the checks of the machine. Without a quorum no controller runs, so the replacements of the rehearsal are
+    /// never created.
+    pub fn set_checks(&mut self, checks: OutageChecks) {
+        self.checks = checks;
+        if !self.checks.loses_quorum() {
             return;
         }
 
-        self.shortages.clear();
+        self.checks.shortages.clear();
         for entry in self.workloads.iter_mut().filter(|entry| entry.outcome != LossOutcome::Tied) {
             entry.outcome = LossOutcome::Waits;
             entry.reason = "the servers have no quorum".to_owned();
@@ -156,15 +178,29 @@ impl NodeLoss {
         let is_visible =
             |it: &FindingSubject| may_read(&it.key()) && may_read(&Key::new(PODS, it.namespace.as_str(), ""));
         self.workloads.retain(|entry| is_visible(&entry.workload));
-        self.volumes.retain(|entry| is_visible(&entry.claim));
+        self.checks.volumes.retain(|entry| is_visible(&entry.claim));
         if may_read(&Key::new(NODES, "", "")) {
             return Some(self);
         }
 
-        self.shortages.clear();
         self.cordoned.clear();
-        self.quorum = None;
-        (!self.workloads.is_empty() || !self.volumes.is_empty()).then_some(self)
+        self.checks = OutageChecks { volumes: self.checks.volumes, ..OutageChecks::default() };
+        (!self.workloads.is_empty() || !self.checks.volumes.is_empty()).then_some(self)
+    }
+
+    /// Whether the volume belongs to a replica, and its workload keeps at least as many replicas as it loses.
+    fn is_of_spare_replica(&self, volume: &VolumeLoss) -> bool {
+        let claim = &volume.claim;
+        let uses = |it: &&WorkloadLoss| it.workload.namespace == claim.namespace && it.claims.contains(&claim.name);
+
+        let mut users = self.workloads.iter().filter(uses).peekable();
+        users.peek().is_some() && users.all(|entry| entry.surviving >= entry.lost)
+    }
+}
+
+impl OutageChecks {
+    pub fn loses_quorum(&self) -> bool {
+        self.quorum.is_some_and(|quorum| quorum.remaining <= quorum.voters / 2)
     }
 }
 

@@ -13,10 +13,15 @@ use copepod_api::{
     resource::{NODES, PODS},
     time::SignedDuration,
 };
-use copepod_controllers::nodes::drain::DrainingNodes;
+use copepod_controllers::nodes::drain::{DrainingNodes, workload};
+use copepod_problems::MemoryShortfall;
+use copepod_store::View;
 use serde_json::json;
 
-use crate::fork::{Fork, PlayLimit};
+use crate::{
+    checks::memory,
+    fork::{Fork, PlayLimit},
+};
 
 /// A pod is assumed to become ready if it was created, scheduled or started less than this time ago.
 const START_TIME: SignedDuration = SignedDuration::from_mins(5);
@@ -63,6 +68,18 @@ pub fn statuses(fork: &Fork<'_>, nodes: &[Key]) -> BTreeMap<String, DrainStatus>
         statuses.extend(DrainStatus::current(&node.meta).map(|status| (node.key.name().to_owned(), status)));
     }
     statuses
+}
+
+/// Withdraws the promise of a move without downtime from the workloads whose new nodes run out of memory.
+pub fn report_shortages(status: &mut DrainStatus, shortages: &[MemoryShortfall], before: &View, fork: &Fork<'_>) {
+    for pod in memory::new_pods(before, fork) {
+        let Some(shortage) = shortages.iter().find(|it| pod.node.as_deref() == Some(&it.node)) else { continue };
+        let workload = workload::of_pod(&fork.view, pod);
+
+        for entry in status.workloads.iter_mut().filter(|it| it.workload == workload && it.state == MoveState::Moved) {
+            entry.message = format!("moves to {}, which runs out of memory", shortage.node);
+        }
+    }
 }
 
 /// A fork cannot call webhooks. They have admitted the pods that run, so they are assumed to admit their replacements.

@@ -3,6 +3,7 @@
 //!
 //! The result is the final state if nothing fails.
 
+mod checks;
 mod claim_sets;
 mod companions;
 mod downtime;
@@ -10,6 +11,7 @@ mod drains;
 mod fork;
 mod losses;
 mod moves;
+mod owners;
 pub mod rebalancing;
 mod reboots;
 mod standbys;
@@ -26,20 +28,21 @@ use copepod_api::{
     pushed_images::{PUSHED_IMAGES, PushedImage},
     releases,
 };
+use copepod_problems::OutageChecks;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
 use self::{
+    checks::memory,
     downtime::DowntimeObserver,
     fork::{Fork, PlayLimit},
 };
 
+pub use checks::{KnownServer, OutageChecker, memory::RehearsedMemory};
 pub use companions::{CompanionClaim, companions, groups_among, mounted_with};
-pub use losses::{
-    LossRehearsal, RehearsedMemory, affects_placement, changes_placement, may_worsen_losses, nodes_of_workload,
-    volumes_by_node, worsened_losses,
-};
+pub use losses::{LossRehearsal, affects_placement, changes_placement, may_worsen_losses, worsened_losses};
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
+pub use owners::nodes_of_workload;
 pub use reboots::plan_reboot;
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
@@ -55,6 +58,8 @@ pub struct Forecast {
     pub is_settled: bool,
     /// The final status of each drain that the requests start, by the name of its node.
     pub drains: BTreeMap<String, DrainStatus>,
+    /// The state of the cluster without the drained machines. It is empty if the requests start no drain.
+    pub checks: OutageChecks,
     /// The existing pods that would be deleted to make room for pods of a higher priority.
     pub preempted: BTreeSet<Key>,
     /// The workloads that would have no ready pod while their pods are replaced. A drain has those in its status.
@@ -67,6 +72,7 @@ pub fn forecast(
     view: &View,
     requests: &[Request],
     measured_memory: &MeasuredMemory,
+    servers: &[KnownServer],
     now: Timestamp,
     dice: &mut dyn FnMut() -> u64,
     goes_on: &dyn Fn() -> bool,
@@ -74,6 +80,9 @@ pub fn forecast(
     let mut fork = Fork::of(view, now, dice);
     fork.scheduler.set_measured_memory(measured_memory.clone());
     fork.commit(requests)?;
+
+    // The requests may have moved volumes, and no controller has withdrawn an address yet.
+    let requested = fork.view.clone();
 
     let drained = drains::started_on(&fork);
     let is_settled = if drained.is_empty() {
@@ -83,6 +92,15 @@ pub fn forecast(
         drains::play(&mut fork, &drained, goes_on)
     };
 
+    let mut drains = drains::statuses(&fork, &drained);
+    let mut checks = OutageChecks::default();
+    if !drained.is_empty() {
+        let names: Vec<String> = drained.iter().map(|key| key.name().to_owned()).collect();
+        let shortages = memory::shortages(view, &fork, measured_memory);
+        drains.values_mut().for_each(|status| drains::report_shortages(status, &shortages, view, &fork));
+        checks = OutageChecker::new(&requested, servers).check(&names, shortages);
+    }
+
     let downtime = fork.downtime.take().unwrap_or_default().finish(view, &fork.view);
     let after = |key: &Key| fork.view.object(key).cloned();
     let touched = fork
@@ -91,7 +109,7 @@ pub fn forecast(
         .filter(|(key, _)| !releases::is_record(key) && !is_image_copy(view, key) && !is_image_copy(&fork.view, key));
     let changes = touched.map(|(key, before)| (key.clone(), (before.clone(), after(key)))).collect();
     let preempted = fork.preempted.iter().filter(|key| view.object(key).is_some()).cloned().collect();
-    Ok(Forecast { changes, is_settled, drains: drains::statuses(&fork, &drained), preempted, downtime })
+    Ok(Forecast { changes, is_settled, drains, checks, preempted, downtime })
 }
 
 /// Returns whether an object only records which nodes keep a pulled image.
@@ -164,8 +182,16 @@ mod tests {
 
     fn play(view: &View, request: Request) -> Forecast {
         let mut seed = 2;
-        forecast(view, &[request], &MeasuredMemory::default(), Timestamp::UNIX_EPOCH, &mut || roll(&mut seed), &|| true)
-            .unwrap()
+        forecast(
+            view,
+            &[request],
+            &MeasuredMemory::default(),
+            &[],
+            Timestamp::UNIX_EPOCH,
+            &mut || roll(&mut seed),
+            &|| true,
+        )
+        .unwrap()
     }
 
     /// Where the pods would be that are there in the end; nowhere is empty.
@@ -277,6 +303,7 @@ mod tests {
             &cluster(),
             &requests,
             &MeasuredMemory::default(),
+            &[],
             Timestamp::UNIX_EPOCH,
             &mut || roll(&mut seed),
             &goes_on,
@@ -291,6 +318,7 @@ mod tests {
             &View::default(),
             &[deployment(1, "web:1", "1")],
             &MeasuredMemory::default(),
+            &[],
             Timestamp::UNIX_EPOCH,
             &mut || 1,
             &|| true,

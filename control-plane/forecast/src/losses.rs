@@ -7,13 +7,10 @@
 //! every run of a CronJob.
 
 mod changes;
-mod memory;
 mod outcomes;
-mod owners;
 mod replica_sets;
 #[cfg(test)]
 mod tests;
-mod volumes;
 mod worsening;
 
 use std::{cell::OnceCell, cmp::Reverse, sync::Arc};
@@ -32,14 +29,13 @@ use serde_json::json;
 
 pub use self::{
     changes::{affects_placement, changes_placement},
-    memory::RehearsedMemory,
-    owners::nodes_of_workload,
-    volumes::volumes_by_node,
     worsening::{may_worsen_losses, worsened_losses},
 };
 use crate::{
+    checks::memory,
     drains::remove_webhooks,
     fork::{Fork, PlayLimit},
+    owners,
 };
 
 /// The controllers that decide whether a lost pod is replaced, and whether its replacement can be scheduled.
@@ -98,7 +94,8 @@ impl LossRehearsal {
 
     /// Rehearses the failure of one node. Returns `None` if the node is not Ready, or if the rehearsal did not finish.
     ///
-    /// The result has no volumes and no quorum, which change while placement does not.
+    /// Of the checks, the result has only the shortages. The others change while placement does not, so
+    /// `OutageChecker::check_loss` adds them when the result is read.
     pub fn lose(&self, node: &str, goes_on: &dyn Fn() -> bool) -> Option<NodeLoss> {
         let (own, others): (Vec<_>, Vec<_>) = ready_nodes(&self.view).partition(|it| it.key.name() == node);
         if own.is_empty() {
@@ -146,7 +143,14 @@ impl LossRehearsal {
             }
         }
 
-        memory::add_shortages(loss, &fork.view, &self.measured);
+        loss.checks.shortages = memory::shortages(&self.view, &fork, &self.measured);
+        for entry in loss.workloads.iter_mut().filter(|entry| entry.outcome == LossOutcome::Restarts) {
+            if let Some(shortage) = loss.checks.shortages.iter().find(|it| entry.replacements.contains(&it.node)) {
+                entry.outcome = LossOutcome::ShortOfMemory;
+                entry.reason = format!("{} runs out of memory", shortage.node);
+            }
+        }
+
         loss.workloads.sort_by_key(|entry| (!entry.is_at_risk(), entry.outcome));
         Some(())
     }

@@ -11,10 +11,12 @@ use copepod_api::{
     resource::NODES,
 };
 use copepod_controllers::nodes::{drain::jobs, reboot::release_patch};
+use copepod_problems::MemoryShortfall;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 
 use crate::{
+    checks::{KnownServer, OutageChecker, memory},
     drains,
     fork::{Fork, PlayLimit},
 };
@@ -23,11 +25,18 @@ const ONLY_NODE: &str = "all workloads are down until the machine is back, becau
 const STAYS_CORDONED: &str = "the node stays cordoned, so pods that fit only there stay down until you uncordon it";
 const NOT_FORECAST: &str = "the simulation has reached its time limit; the drain waits if a workload finds no room";
 
+/// The result of draining one node.
+struct Turn {
+    lines: Vec<String>,
+    shortages: Vec<MemoryShortfall>,
+}
+
 /// Forecasts what the reboots do to workloads. Fails if a node cannot be drained.
 pub fn plan_reboot(
     view: &View,
     request: RebootRequest,
     measured_memory: &MeasuredMemory,
+    servers: &[KnownServer],
     now: Timestamp,
     dice: &mut dyn FnMut() -> u64,
     goes_on: &dyn Fn() -> bool,
@@ -36,20 +45,25 @@ pub fn plan_reboot(
     let mut fork = Fork::of(view, now, dice);
     fork.scheduler.set_measured_memory(measured_memory.clone());
 
+    let checker = OutageChecker::new(view, servers);
     let mut effects = BTreeMap::new();
     for node in request.nodes.clone() {
         let n_arrived =
             fork.view.pods_on(&node).filter(|pod| view.object(&pod.key).is_none_or(|old| old.node != pod.node)).count();
-        let mut lines = if request.skips_drain {
+        let Turn { mut lines, shortages } = if request.skips_drain {
             let wait = describe_job_wait(request.job_wait_seconds(), None);
-            jobs::running(view).iter().map(|job| format!("{job} {wait}")).chain([ONLY_NODE.to_owned()]).collect()
+            let jobs = jobs::running(view).into_iter().map(|job| format!("{job} {wait}"));
+            Turn { lines: jobs.chain([ONLY_NODE.to_owned()]).collect(), shortages: Vec::new() }
         } else {
-            play_turn(&mut fork, &node, &mut request, goes_on)?
+            play_turn(&mut fork, &node, &mut request, measured_memory, goes_on)?
         };
         if n_arrived > 0 {
             let noun = if n_arrived == 1 { "pod" } else { "pods" };
             lines.insert(0, format!("by then, the earlier reboots have moved {n_arrived} {noun} to {node}"));
         }
+
+        let names = std::slice::from_ref(&node);
+        lines.extend(checker.check(names, shortages).planned_lines(names, now));
         effects.insert(node, lines);
     }
 
@@ -63,12 +77,15 @@ fn play_turn(
     fork: &mut Fork<'_>,
     node: &str,
     request: &mut RebootRequest,
+    measured_memory: &MeasuredMemory,
     goes_on: &dyn Fn() -> bool,
-) -> StatusResult<Vec<String>> {
+) -> StatusResult<Turn> {
+    let unknown = Turn { lines: vec![NOT_FORECAST.to_owned()], shortages: Vec::new() };
     if !goes_on() {
-        return Ok(vec![NOT_FORECAST.to_owned()]);
+        return Ok(unknown);
     }
 
+    let before = fork.view.clone();
     let user = User::system("system:forecast");
     let keys = [Key::new(NODES, "", node)];
     let was_cordoned = fork.view.object(&keys[0]).is_some_and(|node| node.value()["spec"]["unschedulable"] == true);
@@ -76,12 +93,19 @@ fn play_turn(
     fork.commit(&[Request::merge::<Node>(&user, "", node, drain.to_patch())])?;
 
     let is_settled = drains::play(fork, &keys, goes_on);
-    let Some(status) = drains::statuses(fork, &keys).remove(node).filter(|_| is_settled) else {
-        return Ok(vec![NOT_FORECAST.to_owned()]);
+    let Some(mut status) = drains::statuses(fork, &keys).remove(node).filter(|_| is_settled) else {
+        return Ok(unknown);
     };
     if status.state != DrainState::Drained {
-        return Err(Status::new(409, "Conflict", format!("node/{node} cannot be drained: {}", obstacle(&status))));
+        return Err(Status::new(
+            409,
+            "Conflict",
+            format!("node/{node} cannot be drained: {}", obstacle(node, &status)),
+        ));
     }
+
+    let shortages = memory::shortages(&before, fork, measured_memory);
+    drains::report_shortages(&mut status, &shortages, &before, fork);
 
     let mut lines = Vec::new();
     for job in &status.jobs.awaited {
@@ -103,17 +127,21 @@ fn play_turn(
 
     fork.commit(&[Request::merge::<Node>(&user, "", node, release_patch(was_cordoned))])?;
     fork.run_until_stable(PlayLimit::EndOfDrains, goes_on);
-    Ok(lines)
+    Ok(Turn { lines, shortages })
 }
 
 /// Why a drain has not succeeded on the fork, and what to do.
-fn obstacle(status: &DrainStatus) -> String {
+fn obstacle(node: &str, status: &DrainStatus) -> String {
     if let DrainState::Failed { cause: DrainFailure::Refused, message, hint } = &status.state {
         return format!("{message}; {hint}");
     }
 
     match status.workloads.iter().find(|entry| entry.state == MoveState::Blocked) {
-        Some(entry) => format!("{} {}; add replicas, or change the PodDisruptionBudget", entry.workload, entry.message),
+        Some(entry) => format!(
+            "{} {}; change the PodDisruptionBudget, or ignore it by running `copepod drain {node} --disable-eviction`, \
+             `copepod reboot {node}` and `copepod uncordon {node}`",
+            entry.workload, entry.message
+        ),
         None => "it would wait for the drain of another node, which cannot finish; uncordon that node".to_owned(),
     }
 }

@@ -22,8 +22,9 @@ use copepod_api::{
 };
 use copepod_base::task;
 use copepod_controllers::ALL;
-use copepod_forecast::forecast;
+use copepod_forecast::{KnownServer, forecast};
 use copepod_history::changed_fields;
+use copepod_replica::RaftMember;
 use copepod_rpc::{answer, caller_authorization::authorize_caller, refusal};
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
@@ -48,12 +49,18 @@ pub fn plan(
     view: &View,
     requests: &[Request],
     measured_memory: &MeasuredMemory,
+    members: Vec<RaftMember>,
     may_read: &dyn Fn(&Key) -> bool,
     is_awaited: &dyn Fn() -> bool,
 ) -> StatusResult<Value> {
     let (began, mut dice) = (Instant::now(), StdRng::from_rng(&mut rand::rng()));
     let goes_on = || is_awaited() && began.elapsed() < PLAY_MAX;
-    let forecast = forecast(view, requests, measured_memory, Timestamp::now(), &mut || dice.next_u64(), &goes_on)?;
+    let servers =
+        members.into_iter().map(|it| KnownServer { name: it.name, address: it.address, is_voter: !it.learner });
+    let servers: Vec<KnownServer> = servers.collect();
+
+    let mut forecast =
+        forecast(view, requests, measured_memory, &servers, Timestamp::now(), &mut || dice.next_u64(), &goes_on)?;
     let changes = forecast.changes.iter().filter(|(key, _)| !DERIVED_RESOURCES.contains(&key.resource));
     let changes: Vec<_> =
         changes.filter_map(|(key, (before, after))| Some((key, change(key, before, after)?))).collect();
@@ -73,6 +80,9 @@ pub fn plan(
             .map(|key| if may_read(key) { key.name.to_string() } else { "(hidden)".to_owned() });
         answer["preempted"] = preempted.collect();
         answer["drains"] = json!(forecast.drains);
+
+        forecast.checks.volumes.retain(|volume| may_read(&volume.claim.key()));
+        answer["checks"] = json!(forecast.checks);
     }
     Ok(answer)
 }

@@ -49,7 +49,7 @@ fn cluster() -> View {
         counter.wrapping_mul(6_364_136_223_846_793_005)
     };
     let played =
-        forecast(&View::default(), &requests, &MeasuredMemory::default(), Timestamp::now(), &mut dice, &|| true);
+        forecast(&View::default(), &requests, &MeasuredMemory::default(), &[], Timestamp::now(), &mut dice, &|| true);
     let changes = played.expect("the objects are valid").changes;
 
     let ops = changes

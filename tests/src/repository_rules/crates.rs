@@ -169,6 +169,7 @@ pub const CRATES: &[CrateRule] = &[
             "replica",
             "scheduler",
             "controllers",
+            "problems",
             "forecast",
             "apiserver",
             "nodes",

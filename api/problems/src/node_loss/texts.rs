@@ -2,10 +2,14 @@
 
 use copepod_api::{Timestamp, time};
 
-use super::{LossOutcome, MemoryShortfall, NodeLoss, VolumeLoss, WorkloadLoss};
+use super::{LossOutcome, MemoryShortfall, NodeLoss, OutageChecks, VolumeLoss, WorkloadLoss};
 
 /// A replacement that is created later than this is reported with its delay.
 const NOTABLE_DELAY_SECONDS: i64 = 30;
+
+/// Without a quorum the endpoints of Services do not change, so each node has to notice by its own probes.
+const WITHOUT_QUORUM: &str = "some requests to Services and sites fail until the other nodes notice the failure; \
+                              then those nodes use only the pods that are left";
 
 impl NodeLoss {
     /// The consequences as one word for a table, such as `ok` or `no-room,volumes-down`.
@@ -16,12 +20,14 @@ impl NodeLoss {
 
         let is_down =
             |it: &WorkloadLoss| it.surviving == 0 && matches!(it.outcome, LossOutcome::Tied | LossOutcome::Waits);
+        let loses_quorum = self.checks.loses_quorum();
+        let loses_volumes = self.checks.volumes.iter().any(|volume| !self.is_of_spare_replica(volume));
         let consequences = [
-            ("no-quorum", self.loses_quorum()),
+            ("no-quorum", loses_quorum),
             ("no-room", self.workloads.iter().any(WorkloadLoss::has_no_room)),
             ("all-replicas", self.workloads.iter().any(|it| it.is_concentrated)),
-            ("volumes-down", !self.volumes.is_empty()),
-            ("pods-down", self.volumes.is_empty() && !self.loses_quorum() && self.workloads.iter().any(is_down)),
+            ("volumes-down", loses_volumes),
+            ("pods-down", !loses_volumes && !loses_quorum && self.workloads.iter().any(is_down)),
             ("unknown", self.workloads.iter().any(|it| it.surviving == 0 && it.outcome == LossOutcome::Unknown)),
         ];
 
@@ -29,17 +35,15 @@ impl NodeLoss {
         if words.is_empty() { "ok".to_owned() } else { words.join(",") }
     }
 
-    /// A sentence for the quorum, and for each workload, overloaded node and volume.
+    /// A sentence for each workload, and for each result of the checks.
     pub fn lines(&self, now: Timestamp) -> Vec<String> {
-        let mut lines = Vec::new();
-        if let Some(quorum) = self.quorum {
-            let verdict = if self.loses_quorum() { "is lost, so nothing is replaced" } else { "remains" };
-            lines.push(format!("quorum {verdict}: {} of {} voting servers are left", quorum.remaining, quorum.voters));
+        let mut lines: Vec<String> = self.workloads.iter().map(WorkloadLoss::describe).collect();
+        if self.checks.loses_quorum() && self.workloads.iter().any(|entry| entry.surviving > 0) {
+            lines.push(WITHOUT_QUORUM.to_owned());
         }
 
-        lines.extend(self.workloads.iter().map(WorkloadLoss::describe));
-        lines.extend(self.shortages.iter().map(MemoryShortfall::describe));
-        lines.extend(self.volumes.iter().map(|volume| volume.describe(now)));
+        lines.extend(self.checks.shortages.iter().map(MemoryShortfall::describe));
+        lines.extend(self.checks.machine_lines(now));
         lines
     }
 
@@ -106,8 +110,43 @@ impl WorkloadLoss {
     }
 }
 
+impl OutageChecks {
+    /// The lines that follow the workloads in the plan of a drain or reboot. A shortage begins with the drain, and the
+    /// other effects only when the machines are switched off.
+    pub fn planned_lines(&self, nodes: &[String], now: Timestamp) -> Vec<String> {
+        let mut lines: Vec<String> = self.shortages.iter().map(MemoryShortfall::describe).collect();
+
+        let effects = self.machine_lines(now);
+        if !effects.is_empty() {
+            lines.push(format!("while {} {} off:", nodes.join(", "), if nodes.len() == 1 { "is" } else { "are" }));
+            lines.extend(effects.iter().map(|effect| format!("  {effect}")));
+        }
+        lines
+    }
+
+    /// A sentence for the quorum, for each volume, and for the addresses.
+    fn machine_lines(&self, now: Timestamp) -> Vec<String> {
+        let mut lines = Vec::new();
+        if let Some(quorum) = self.quorum {
+            let verdict =
+                if self.loses_quorum() { "is lost, so the API is down and nothing is replaced" } else { "remains" };
+            lines.push(format!("quorum {verdict}: {} of {} voting servers are left", quorum.remaining, quorum.voters));
+        }
+
+        lines.extend(self.volumes.iter().map(|volume| volume.describe(now)));
+        if !self.addresses.is_empty() {
+            lines.push(format!(
+                "requests to the published {} {} fail, so visitors get errors while DNS or a load balancer sends them there",
+                if self.addresses.len() == 1 { "address" } else { "addresses" },
+                self.addresses.join(", ")
+            ));
+        }
+        lines
+    }
+}
+
 impl MemoryShortfall {
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         format!(
             "node {} runs out of memory: its pods need {}Mi at their peaks, and it has {}Mi for them",
             self.node,

@@ -2,7 +2,6 @@
 
 mod earlier_servers;
 pub mod evacuation;
-pub mod exposure;
 mod follow;
 pub mod preview;
 mod running;
@@ -51,7 +50,7 @@ pub struct Drain {
     /// otherwise 0]
     #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     timeout: Option<u32>,
-    /// Do not ask for confirmation if the drain causes downtime
+    /// Do not ask for confirmation if the drain causes downtime or a shortage of memory
     #[arg(long, short)]
     yes: bool,
     /// Print the plan without changing anything
@@ -122,7 +121,7 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
         false => None,
     };
     let Some(forecast) = forecast else {
-        scope.warn(client).await;
+        scope.warn(client, None).await;
         return earlier_servers::drain(client, &drain, &scope).await;
     };
 
@@ -134,7 +133,12 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     if drain.surge {
         forecast.check_surges()?;
     }
-    scope.warn(client).await;
+
+    forecast.check_lines().iter().for_each(|line| eprintln!("{line}"));
+    if forecast.leaves_volumes() && !drain.move_volumes {
+        eprintln!("hint: --move-volumes moves local volumes to other nodes first");
+    }
+    scope.warn(client, Some(&forecast)).await;
 
     if let Some(outages) = forecast.outages() {
         eprintln!("warning: {outages}");

@@ -214,8 +214,11 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
         }
     }
     print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[], false);
+    if plan.output.is_none() {
+        drain.iter().flat_map(DrainForecast::check_lines).for_each(|line| println!("{line}"));
+    }
 
-    scope.warn(client).await;
+    scope.warn(client, drain.as_ref()).await;
     for loss in EvictionLoss::ALL {
         if let Some(message) = loss.describe(&scope.pods) {
             eprintln!("warning: {message}; the drain requires {}", loss.flag());

@@ -7,6 +7,7 @@ use copepod_api::{
     Timestamp,
     reboots::{PATH, RebootCommand, RebootOutcome, RebootPhase, RebootPlan, RebootRequest, RollingReboot},
 };
+use copepod_problems::CheckedRebootPlan;
 use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -18,7 +19,7 @@ use crate::{
     flags,
     follow::Wait,
     output::{plain, text},
-    verbs::drain::{AcceptedLosses, exposure},
+    verbs::drain::{AcceptedLosses, preview::UNCHECKED},
 };
 
 /// How long a server may take to respond. A machine that goes down may not close its connections.
@@ -72,7 +73,11 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
         return follow(client, running).await;
     }
 
-    let plan: RebootPlan = call(client, RebootCommand::Plan(request)).await?;
+    let CheckedRebootPlan { mut plan, is_checked } = call(client, RebootCommand::Plan(request)).await?;
+    if !is_checked {
+        plan.warnings.push(UNCHECKED.to_owned());
+    }
+
     print_plan(client, &plan).await;
     if args.dry_run {
         plan.request.nodes.iter().for_each(|name| println!("node/{name} rebooted (dry run)"));
@@ -134,15 +139,8 @@ async fn print_plan(client: &Client, plan: &RebootPlan) {
         }
     }
 
-    let mut warnings = plan.warnings.clone();
-    if !plan.request.skips_drain {
-        let mut nodes = client.api::<Node>(None).all().await.unwrap_or_default();
-        nodes.retain(|node| plan.effects.contains_key(text(&node["metadata"]["name"])));
-        let advice = "requests to it fail while the machine is off";
-        warnings.extend(exposure::address_warnings(client, &nodes, advice).await);
-    }
-    for warning in warnings {
-        eprintln!("warning: {}", plain(&warning));
+    for warning in &plan.warnings {
+        eprintln!("warning: {}", plain(warning));
     }
 }
 

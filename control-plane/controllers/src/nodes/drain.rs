@@ -20,7 +20,7 @@ mod earlier_clients;
 pub mod jobs;
 mod outcome;
 mod steps;
-pub(crate) mod workload;
+pub mod workload;
 pub(super) mod writes;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -294,7 +294,7 @@ fn forecasts_report_the_wait_for_a_blocked_drain_without_a_time_limit() {
     let request = RebootRequest { nodes: vec!["n2".to_owned(), "n3".to_owned()], ..RebootRequest::default() };
     let memory = MeasuredMemory::default();
     let mut seed = 1;
-    let reboot = plan_reboot(&cluster.view, request, &memory, cluster.now, &mut || roll(&mut seed), &|| true);
+    let reboot = plan_reboot(&cluster.view, request, &memory, &[], cluster.now, &mut || roll(&mut seed), &|| true);
     let Err(why) = reboot else { panic!("the plan ignores the drain of n1") };
     assert!(why.message().starts_with("node/n3 cannot be drained: it would wait"), "{why}");
 

@@ -10,7 +10,7 @@ use copepod_api::{
 };
 use copepod_store::{WatchEvent, WatchEventKind};
 
-use super::{memory::NodeSizeExcerpt, owners};
+use crate::{checks::memory::NodeSizeExcerpt, owners};
 
 /// The workloads whose pods the control plane replaces on other nodes.
 pub const REPLICATED: [Resource; 4] = [DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS];

@@ -12,8 +12,7 @@ use copepod_controllers::{nodes::node_lifecycle, storage::claim_users, workloads
 use copepod_problems::{FindingSubject, LossOutcome, WorkloadLoss};
 use copepod_store::View;
 
-use super::owners;
-use crate::fork::Fork;
+use crate::{fork::Fork, owners};
 
 /// The cluster before and after the loss of a node.
 struct Comparison<'a> {
@@ -56,6 +55,8 @@ impl Comparison<'_> {
     /// `lost` has at least one pod.
     fn assess(&self, workload: FindingSubject, lost: &[&Object]) -> WorkloadLoss {
         let mut entry = WorkloadLoss { workload, lost: lost.len(), ..WorkloadLoss::default() };
+        entry.claims = lost.iter().flat_map(|pod| claim_users::claims_if_named(pod, "\"claimName\"")).collect();
+
         let mut pending = Vec::new();
         let mut n_elsewhere = 0;
 
@@ -100,7 +101,10 @@ impl Comparison<'_> {
             return (LossOutcome::Restarts, String::new());
         }
         if kind == "Pod" {
-            return (LossOutcome::Tied, "it has no controller".to_owned());
+            return match lost[0].meta.controller() {
+                Some(owner) => (LossOutcome::Unknown, format!("its owner, pod {}, decides what follows", owner.name)),
+                None => (LossOutcome::Tied, "it has no controller".to_owned()),
+            };
         }
         if let Some(reason) = lost.iter().find_map(|pod| self.tie(pod)) {
             return (LossOutcome::Tied, reason);

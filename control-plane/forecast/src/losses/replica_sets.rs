@@ -11,7 +11,7 @@ use copepod_api::{
 use copepod_controllers::{Controller, workloads::replicaset};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
-use super::owners;
+use crate::owners;
 
 pub const CONTROLLER: Controller = Controller { wakes, reconcile, ..replicaset::CONTROLLER };
 

@@ -8,12 +8,17 @@ use copepod_api::{
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod},
     resource::DEPLOYMENTS,
 };
-use copepod_problems::QuorumAfterLoss;
 use copepod_registry::{TxnEnv, transact};
 use serde_json::Value;
 
 use super::*;
-use crate::drains::tests::{cluster::Cluster, workloads::report_health};
+use crate::{
+    OutageChecker, RehearsedMemory,
+    drains::tests::{
+        cluster::Cluster,
+        workloads::{create, report_health},
+    },
+};
 
 fn lose(cluster: &Cluster, node: &str, measured: &MeasuredMemory) -> NodeLoss {
     LossRehearsal::new(&cluster.view, measured, cluster.now).lose(node, &|| true).unwrap()
@@ -92,27 +97,35 @@ fn following_the_advice_removes_the_risk() {
 }
 
 #[test]
-fn nothing_restarts_without_a_quorum() {
-    let cluster = Cluster::of("node n1 | deployment web 1 | node n2", 1);
-    let mut loss = lose(&cluster, "n1", &MeasuredMemory::default());
+fn a_pod_that_another_pod_controls_is_no_replica_of_that_pod() {
+    let mut cluster = Cluster::of("node n1 | node n2 | pod driver 1 pinned=n2", 1);
+    let uid = &cluster.pods("driver").next().unwrap().meta.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "driver", "uid": uid, "controller": true});
+    cluster.submit(&[create(json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "executor", "namespace": "driver", "ownerReferences": [owner]},
+        "spec": {"nodeName": "n1", "automountServiceAccountToken": false, "containers": [{"name": "a", "image": "a:1"}]},
+    }))]);
+    cluster.wait(60);
 
-    loss.set_quorum(Some(QuorumAfterLoss { voters: 3, remaining: 2 }));
-    assert_eq!(loss.workloads[0].replacements, ["n2"]);
-
-    loss.set_quorum(Some(QuorumAfterLoss { voters: 2, remaining: 1 }));
-    assert!(loss.workloads[0].replacements.is_empty());
-    assert_eq!(loss.summary(), "no-quorum");
+    let lines = |node: &str| lose(&cluster, node, &MeasuredMemory::default()).lines(cluster.now);
+    assert_eq!(
+        lines("n1"),
+        ["pod/executor in driver goes down; the rest cannot be forecast: its owner, pod driver, decides what follows"]
+    );
+    assert_eq!(lines("n2"), ["pod/driver in driver goes down; 1 pod is not replaced: it has no controller"]);
 }
 
 #[test]
 fn a_user_of_one_namespace_learns_nothing_of_the_others() {
     let cluster = Cluster::of("node n1 | node n2 | deployment web 2 | deployment payroll 1 local=n1", 1);
     let mut loss = lose(&cluster, "n1", &web_uses(&cluster, 5_000));
-    loss.volumes = volumes_by_node(&cluster.view).remove("n1").unwrap();
+    OutageChecker::new(&cluster.view, &[]).check_loss(&mut loss);
     assert!(loss.lines(cluster.now).concat().contains("pvc/payroll in payroll is down; it has no standby"));
 
     let own = loss.clone().for_reader(&|key| key.namespace() == "web").unwrap();
-    assert!(own.is_at_risk() && own.shortages.is_empty() && !format!("{own:?}").contains("payroll"), "{own:?}");
+    assert!(own.is_at_risk() && own.checks.shortages.is_empty() && !format!("{own:?}").contains("payroll"), "{own:?}");
     assert_eq!(loss.for_reader(&|key| key.namespace() == "other"), None);
 }
 

@@ -156,7 +156,7 @@ fn record_exposures(all: &mut BTreeMap<FindingSubject, Exposure>, loss: &NodeLos
 
 impl Exposure {
     fn of(loss: &NodeLoss, entry: &WorkloadLoss) -> Exposure {
-        let shortages = loss.shortages.iter().filter(|it| entry.replacements.contains(&it.node));
+        let shortages = loss.checks.shortages.iter().filter(|it| entry.replacements.contains(&it.node));
         Exposure {
             is_concentrated: entry.is_concentrated,
             n_without_room: if entry.outcome == LossOutcome::NoRoom { entry.n_unreplaced() } else { 0 },

@@ -1,9 +1,8 @@
 //! Keeps the rehearsal of each node's failure up to date, and answers questions about it.
 //!
-//! The result is only in the leader's memory, so rehearsing writes nothing. Quorum and the copies of volumes change while
-//! placement does not, so they are added whenever the result is read.
+//! The result is only in the leader's memory, so rehearsing writes nothing. The quorum, the copies of volumes and the
+//! published addresses change while placement does not, so they are added whenever the result is read.
 
-mod quorum;
 mod risks;
 mod summary;
 mod timing;
@@ -17,8 +16,8 @@ use copepod_alerts::Symptom;
 use copepod_api::{Key, NodeReadiness, Request, Status, StatusResult, Timestamp, resource::NODES};
 use copepod_base::{lock, task};
 use copepod_forecast::{
-    LossRehearsal, RehearsedMemory, affects_placement, changes_placement, nodes_of_workload, volumes_by_node,
-    worsened_losses,
+    KnownServer, LossRehearsal, OutageChecker, RehearsedMemory, affects_placement, changes_placement,
+    nodes_of_workload, worsened_losses,
 };
 use copepod_problems::{Finding, LossReport, NodeLoss};
 use copepod_replica::Replica;
@@ -91,7 +90,7 @@ impl LossWatch {
     /// The last rehearsal, as far as the user may read it. It is empty on a follower.
     pub(super) fn report(&self, view: &View, may_read: &dyn Fn(&Key) -> bool) -> LossReport {
         let report = lock(&self.latest).clone();
-        LossReport { nodes: self.complete(view, report.nodes, may_read), ..report }
+        LossReport { nodes: self.for_reader(view, report.nodes, may_read), ..report }
     }
 
     /// Summarizes the last rehearsal for `status`. Returns `None` before the first one.
@@ -100,7 +99,7 @@ impl LossWatch {
         let ready = view.objects(&NODES, None).filter(|node| node.node_facts().health == NodeReadiness::Ready);
         let n_ready = ready.count();
 
-        summary::of(&self.report(&view, &|_| true), n_ready)
+        summary::of(&self.report(&view, &|_| true), n_ready, view.count(&NODES))
     }
 
     /// Rehearses the failure of one node now. This blocks.
@@ -123,7 +122,7 @@ impl LossWatch {
             return Err(Status::new(504, "Timeout", why));
         }
 
-        let nodes = self.complete(view, losses, may_read);
+        let nodes = self.for_reader(view, losses, may_read);
         Ok(LossReport { rehearsed_at: Some(Timestamp::now()), is_current: true, nodes })
     }
 
@@ -184,11 +183,24 @@ impl LossWatch {
             return Status::not_found(&NODES, name);
         }
 
-        let nodes = view.objects(&NODES, None).map(|node| node.to_value());
-        match quorum::explain_server(name, &self.replica.members(), nodes) {
-            Some(message) => Status::bad_request(message),
-            None => Status::not_found(&NODES, name),
-        }
+        let Some(server) = self.servers().into_iter().find(|server| server.name == name) else {
+            return Status::not_found(&NODES, name);
+        };
+
+        let node = view.objects(&NODES, None).find(|node| server.runs_on(node)).map(|node| node.key.name());
+        Status::bad_request(match node {
+            Some(node) => {
+                format!("{name} is the server on the machine of node {node}; run `copepod plan --lose {node}`")
+            }
+            None => format!(
+                "{name} is a server without a node, so no pod stops with it; `copepod status` shows whether a server may fail"
+            ),
+        })
+    }
+
+    fn servers(&self) -> Vec<KnownServer> {
+        let members = self.replica.members().into_iter();
+        members.map(|it| KnownServer { name: it.name, address: it.address, is_voter: !it.learner }).collect()
     }
 
     fn current(&self, nodes: &[&str]) -> Option<Vec<NodeLoss>> {
@@ -204,25 +216,20 @@ impl LossWatch {
         nodes.iter().take_while(|_| goes_on()).filter_map(|node| rehearsal.lose(node, &goes_on)).collect()
     }
 
-    /// Like `for_reader`, and adds the volumes.
-    fn complete(&self, view: &View, mut losses: Vec<NodeLoss>, may_read: &dyn Fn(&Key) -> bool) -> Vec<NodeLoss> {
-        let mut volumes = volumes_by_node(view);
-        for loss in &mut losses {
-            loss.volumes = volumes.remove(&loss.node).unwrap_or_default();
-        }
-        self.for_reader(view, losses, may_read)
-    }
-
-    /// Adds the quorum, and removes what the user may not read and the nodes that are no longer Ready.
+    /// Adds the checks, and removes what the user may not read and the nodes that are no longer Ready.
     fn for_reader(&self, view: &View, losses: Vec<NodeLoss>, may_read: &dyn Fn(&Key) -> bool) -> Vec<NodeLoss> {
-        let members = self.replica.members();
-        let health = self.replica.health();
+        if losses.is_empty() {
+            return losses;
+        }
+
+        let servers = self.servers();
+        let checker = OutageChecker::new(view, &servers);
 
         let mut shown = Vec::new();
         for mut loss in losses {
             let node = view.object(&Key::new(NODES, "", loss.node.as_str()));
-            if let Some(node) = node.filter(|node| node.node_facts().health == NodeReadiness::Ready) {
-                loss.set_quorum(quorum::without(&node.to_value(), &members, &health));
+            if node.is_some_and(|node| node.node_facts().health == NodeReadiness::Ready) {
+                checker.check_loss(&mut loss);
                 shown.extend(loss.for_reader(may_read));
             }
         }

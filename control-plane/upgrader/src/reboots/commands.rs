@@ -11,8 +11,9 @@ use copepod_api::{
     resource::NODES,
 };
 use copepod_base::task;
-use copepod_controllers::nodes::reboot::{self, RebootSurvey, SurveyedServer};
-use copepod_forecast::plan_reboot;
+use copepod_controllers::nodes::reboot::{self, RebootSurvey};
+use copepod_forecast::{KnownServer, plan_reboot};
+use copepod_problems::CheckedRebootPlan;
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -31,7 +32,9 @@ impl ClusterUpgrades {
         let view = self.store.linearizable_view().await?;
 
         match command {
-            RebootCommand::Plan(request) => self.plan(view, request).await.map(|plan| json!(plan)),
+            RebootCommand::Plan(request) => {
+                self.plan(view, request).await.map(|plan| json!(CheckedRebootPlan { plan, is_checked: true }))
+            }
             RebootCommand::Start(request) => {
                 self.start_reboot(&view, request, user).await.map(|started| json!(started))
             }
@@ -60,14 +63,22 @@ impl ClusterUpgrades {
         if is_for_all {
             nodes.sort_by_key(|node| survey.servers.iter().any(|server| server.is_leader && server.runs_on(node)));
             request.nodes = nodes.iter().map(|node| node.key.name().to_owned()).collect();
+
+            for server in survey.servers.iter().filter(|server| !nodes.iter().any(|node| server.runs_on(node))) {
+                warnings.push(format!("server {} is not rebooted, because its machine is not a node", server.name));
+            }
         }
-        warnings.extend(server_warnings(&survey.servers, &nodes, is_for_all));
+
+        // The checks above have passed, so every server votes.
+        let servers =
+            survey.servers.into_iter().map(|it| KnownServer { name: it.name, address: it.address, is_voter: true });
+        let servers: Vec<KnownServer> = servers.collect();
 
         let memory = (self.measured_memory)();
         let forecast = task::blocking("reboot plan", move || {
             let began = Instant::now();
             let goes_on = || began.elapsed() < FORECAST_TIMEOUT;
-            plan_reboot(&view, request, &memory, Timestamp::now(), &mut rand::random::<u64>, &goes_on)
+            plan_reboot(&view, request, &memory, &servers, Timestamp::now(), &mut rand::random::<u64>, &goes_on)
         });
 
         let mut plan = forecast.await.map_err(Status::internal)??;
@@ -139,25 +150,4 @@ fn find_nodes<'v>(view: &'v View, request: &RebootRequest) -> StatusResult<Vec<&
         }
     }
     Ok(nodes)
-}
-
-/// Warns of each pause of the API, and of the servers that a reboot of all nodes leaves out.
-fn server_warnings(servers: &[SurveyedServer], nodes: &[&Object], is_for_all: bool) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for node in nodes {
-        let n_remaining = servers.iter().filter(|server| !server.runs_on(node)).count();
-        if n_remaining <= servers.len() / 2 {
-            warnings.push(format!(
-                "the API is down while {} reboots, because the quorum needs its server; RebootStopped cannot fire then",
-                node.key.name()
-            ));
-        }
-    }
-
-    if is_for_all {
-        for server in servers.iter().filter(|server| !nodes.iter().any(|node| server.runs_on(node))) {
-            warnings.push(format!("server {} is not rebooted, because its machine is not a node", server.name));
-        }
-    }
-    warnings
 }

@@ -163,7 +163,7 @@ fn a_deleted_claim_comes_back_with_its_files() {
     let cure = format!("copepod volume adopt {volume}");
     assert!(cluster.ok(&["why", "statefulset/db"]).contains(&cure));
     let planned = text(&cluster.try_run(&["plan", "--drain", node]));
-    assert!(planned.contains(&cure) && !planned.contains("stays on"), "{planned}");
+    assert!(planned.contains(&cure) && !planned.contains("pvc/data-db-0 in default is down"), "{planned}");
     cluster.ok(&["volume", "adopt", &volume]);
     assert_eq!(lab.rows("db"), ["precious"]);
 

@@ -80,14 +80,13 @@ fn clones_and_snapshots_are_a_volume_at_one_moment() {
         cluster.until(why, || cluster.items(&["events"]).iter().any(|event| string(&event["message"]).contains(why)));
     }
 
-    let warning =
-        format!("the volume of PVC default/data stays on {node}: the replacement for pod default/data cannot");
+    let warning = "pvc/data in default is down";
     let planned = text(&cluster.try_run(&["plan", "--drain", &node]));
-    assert!(planned.contains(&warning) && planned.contains("3 pods would end"), "{planned}");
+    assert!(planned.contains(warning) && planned.contains("3 pods would end"), "{planned}");
     let other = cluster.try_run(&["plan", "--drain", if node == "n1" { "n2" } else { "n1" }]);
-    assert!(other.status.success() && !text(&other).contains("stays on"), "{}", text(&other));
+    assert!(other.status.success() && !text(&other).contains(warning), "{}", text(&other));
     let drained = text(&cluster.try_run(&["drain", &node, "--force"]));
-    assert!(drained.contains(&warning), "{drained}");
+    assert!(drained.contains(warning), "{drained}");
 
     cluster.kubectl("delete volumesnapshots,pvc --all");
     let is_own = |entry: fs::DirEntry| [".projects", ".copies", ".old"].iter().any(|own| entry.file_name() == *own);

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use super::{
     Drain,
     preview::{DrainScope, named},
-    stranded::is_open,
 };
 use crate::{
+    cluster::workloads::is_ready,
     connection::Client,
     error::{CliError, CliResult},
     follow::Wait,
@@ -94,6 +94,12 @@ async fn cordon_and_evict(
 
     scope.names().iter().for_each(|node| println!("node/{node} drained"));
     Ok(())
+}
+
+/// Whether a node is ready and accepts pods without tolerations.
+fn is_open(node: &Value) -> bool {
+    let closes = |taint: &Value| matches!(taint["effect"].as_str(), Some("NoSchedule" | "NoExecute"));
+    is_ready(node) && node["spec"]["unschedulable"] != true && !list(&node["spec"]["taints"]).iter().any(closes)
 }
 
 fn can_surge(pod: &Value) -> bool {

@@ -1,6 +1,7 @@
 //! The drain of a node that leaves for good, as one step of a larger plan.
 
 use copepod_api::{Timestamp, drain::DrainRequest};
+use copepod_problems::MemoryShortfall;
 use serde_json::Value;
 
 use super::{
@@ -73,6 +74,7 @@ impl NodeEvacuation {
             });
         }
         lines.extend(forecast.lines(&self.request));
+        lines.extend(forecast.shortages().iter().map(MemoryShortfall::describe));
         lines
     }
 

@@ -3,19 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap,
+    CollectMap, Timestamp,
     drain::{
         DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, WorkloadMove, describe_job_wait,
     },
     persistent_volumes,
     volume_moves::{MoveRequest, PlannedMove},
 };
+use copepod_problems::{MemoryShortfall, OutageChecks};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube_core::params::ListParams;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{exposure, stranded};
+use super::stranded;
 use crate::{
     connection::Client,
     deploy::send::{MANAGER, forecast},
@@ -23,6 +24,10 @@ use crate::{
     output::{self, list, plain, text},
     volumes::volume_moves,
 };
+
+/// The warning for a plan that has no `OutageChecks`.
+pub const UNCHECKED: &str = "the servers run an older version, so this plan is incomplete: other nodes may run out of \
+                             memory, and a machine that is off takes its server, volumes and address with it";
 
 /// The nodes of a drain, and what is on them.
 pub struct DrainScope {
@@ -44,6 +49,8 @@ pub struct DrainForecast {
     /// Pods on other nodes that would be preempted by replacements.
     preempted: Vec<String>,
     settled: bool,
+    /// Servers of version 0.4.0 do not make these checks.
+    checks: Option<OutageChecks>,
 }
 
 /// Reads the named nodes, each of them once. A name may begin with `node/`.
@@ -120,7 +127,7 @@ impl DrainScope {
     }
 
     /// Prints what else depends on the machines. Whoever may drain need not be allowed to read all of that.
-    pub async fn warn(&self, client: &Client) {
+    pub async fn warn(&self, client: &Client, forecast: Option<&DrainForecast>) {
         let names = self.names();
         let mut warnings = match stranded::warnings(client, &names, &self.pods, &self.moves).await {
             Ok(warnings) => warnings,
@@ -131,7 +138,9 @@ impl DrainScope {
                 warnings.push(format!("{what} stays on {node}, and is lost if that node is removed"));
             }
         }
-        warnings.extend(exposure::warnings(client, &self.nodes).await);
+        if forecast.is_none_or(|forecast| forecast.checks.is_none()) {
+            warnings.push(UNCHECKED.to_owned());
+        }
 
         for warning in warnings {
             eprintln!("warning: {}", plain(&warning));
@@ -189,6 +198,21 @@ impl DrainForecast {
         output::table(&rows).lines().map(str::to_owned).collect()
     }
 
+    /// The results of the checks, as lines that follow those of the workloads.
+    pub fn check_lines(&self) -> Vec<String> {
+        let nodes: Vec<String> = self.drains.keys().cloned().collect();
+        let lines = self.checks.iter().flat_map(|checks| checks.planned_lines(&nodes, Timestamp::now()));
+        lines.map(|line| plain(&line)).collect()
+    }
+
+    pub fn shortages(&self) -> &[MemoryShortfall] {
+        self.checks.as_ref().map_or(&[], |checks| &checks.shortages)
+    }
+
+    pub fn leaves_volumes(&self) -> bool {
+        self.checks.as_ref().is_some_and(|checks| !checks.volumes.is_empty())
+    }
+
     /// Fails if the drain cannot finish.
     pub fn check(&self) -> CliResult {
         for (node, status) in &self.drains {
@@ -208,10 +232,8 @@ impl DrainForecast {
                 let message = format!("node/{node} would wait for the drain of another node, which cannot finish");
                 return Err(CliError::new(message).hint("nothing was changed; uncordon that node first"));
             }
-            return Err(CliError::new(lines.join("\n")).hint(
-                "nothing was changed; add replicas that can run on other nodes, change the PodDisruptionBudget, or \
-                 pass --disable-eviction to ignore it",
-            ));
+            return Err(CliError::new(lines.join("\n"))
+                .hint("nothing was changed; change the PodDisruptionBudget, or pass --disable-eviction to ignore it"));
         }
         Ok(())
     }
@@ -231,7 +253,7 @@ impl DrainForecast {
         }
     }
 
-    /// A sentence that lists what would be down, or `None` if nothing would.
+    /// A sentence that lists what would be down or short of memory, or `None` if nothing would.
     pub fn outages(&self) -> Option<String> {
         let down = self.moves().into_values().filter(|entry| entry.is_outage());
         let preempted = self.preempted.iter().map(|pod| format!("pod {pod}"));
@@ -240,7 +262,13 @@ impl DrainForecast {
         if !self.settled {
             names.push("any workload that cannot be forecast and fits on no other node".to_owned());
         }
-        (!names.is_empty()).then(|| format!("the drain stops {}", names.join(", ")))
+
+        let mut harms = Vec::new();
+        if !names.is_empty() {
+            harms.push(format!("stops {}", names.join(", ")));
+        }
+        harms.extend(self.shortages().iter().map(|shortage| format!("runs {} out of memory", shortage.node)));
+        (!harms.is_empty()).then(|| format!("the drain {}", harms.join(", and ")))
     }
 
     /// The methods for `DrainRequest::announced`, which assumes `StartFirst` for a workload that it does not list.

@@ -132,7 +132,7 @@ impl Cluster {
     pub fn plan(&self, nodes: &str, request: &DrainRequest) -> Forecast {
         let mut seed = 1;
         let requests = drain_requests(nodes, request);
-        forecast(&self.view, &requests, &MeasuredMemory::default(), self.now, &mut || roll(&mut seed), &|| true)
+        forecast(&self.view, &requests, &MeasuredMemory::default(), &[], self.now, &mut || roll(&mut seed), &|| true)
             .unwrap()
     }
 
@@ -343,7 +343,7 @@ fn report_phase(pod: &Key, phase: &str) -> Request {
     Request::of::<Pod>(&User::system("admin"), pod.namespace(), pod.name(), "status", action)
 }
 
-fn drain_requests(nodes: &str, request: &DrainRequest) -> Vec<Request> {
+pub fn drain_requests(nodes: &str, request: &DrainRequest) -> Vec<Request> {
     let user = User::system("admin");
     nodes.split(' ').map(|node| Request::merge::<Node>(&user, "", node, request.to_patch())).collect()
 }

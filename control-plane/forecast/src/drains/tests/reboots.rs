@@ -252,7 +252,7 @@ fn plan(cluster: &Cluster) -> StatusResult<RebootPlan> {
     let request = RebootRequest { id: "test".to_owned(), nodes, timeout_seconds: 300, ..RebootRequest::default() };
 
     let mut seed = 99;
-    plan_reboot(&cluster.view, request, &MeasuredMemory::default(), cluster.now, &mut || roll(&mut seed), &|| true)
+    plan_reboot(&cluster.view, request, &MeasuredMemory::default(), &[], cluster.now, &mut || roll(&mut seed), &|| true)
 }
 
 impl Fleet {

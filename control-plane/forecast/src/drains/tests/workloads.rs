@@ -12,9 +12,11 @@
 //! | `ignores-evictions` | a Job's `podFailurePolicy` does not count them, as in Compose |
 //! | `apart` | a required anti-affinity keeps the replicas on different nodes |
 //! | `local=NODE` | all pods write to one local volume on that node |
+//! | `own=NODE,NODE` | each replica of a StatefulSet has its own local volume, on these nodes |
 //! | `nfs` | all pods write to one volume that every node can mount |
 //! | `scratch`, `tmpfs` | an `emptyDir` on the disk or in memory |
 //! | `budget=N` | a PodDisruptionBudget with this `minAvailable` |
+//! | `unavailable=N` | a PodDisruptionBudget with this `maxUnavailable` |
 //! | `quota=N` | the namespace may have so many pods |
 //! | `pinned=NODE` | the template sets `nodeName` |
 //! | `host-network`, `host-path=PATH` | a Compose service that uses this of its machine |
@@ -50,6 +52,10 @@ pub fn requests(text: &str) -> Vec<Request> {
     }
     if let Some(minimum) = item.number("budget") {
         let spec = json!({"minAvailable": minimum, "selector": item.selector()});
+        objects.push(item.object("policy/v1", "PodDisruptionBudget", spec));
+    }
+    if let Some(maximum) = item.number("unavailable") {
+        let spec = json!({"maxUnavailable": maximum, "selector": item.selector()});
         objects.push(item.object("policy/v1", "PodDisruptionBudget", spec));
     }
 
@@ -114,9 +120,16 @@ impl Item<'_> {
     }
 
     fn storage(&self) -> Vec<Value> {
-        let (mode, mut volume) = match self.value("local") {
+        let Some(nodes) = self.value("own") else { return self.volume_with_claim(self.name, self.value("local")) };
+
+        let of_replica = |(ordinal, node)| self.volume_with_claim(&format!("data-{}-{ordinal}", self.name), Some(node));
+        nodes.split(',').enumerate().flat_map(of_replica).collect()
+    }
+
+    fn volume_with_claim(&self, name: &str, node: Option<&str>) -> Vec<Value> {
+        let (mode, mut volume) = match node {
             Some(node) => {
-                let source = json!({"driver": LOCAL_PROVISIONER, "volumeHandle": self.name});
+                let source = json!({"driver": LOCAL_PROVISIONER, "volumeHandle": name});
                 ("ReadWriteOnce", json!({"csi": source, "nodeAffinity": persistent_volumes::affinity_to(node)}))
             }
             None if self.has("nfs") => ("ReadWriteMany", json!({"nfs": {"server": "files", "path": "/export"}})),
@@ -125,12 +138,10 @@ impl Item<'_> {
         volume["accessModes"] = json!([mode]);
         volume["capacity"] = json!({"storage": "1Gi"});
 
-        let claim =
-            json!({"accessModes": [mode], "volumeName": self.name, "resources": {"requests": {"storage": "1Gi"}}});
-        vec![
-            json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": self.name}, "spec": volume}),
-            self.object("v1", "PersistentVolumeClaim", claim),
-        ]
+        let spec = json!({"accessModes": [mode], "volumeName": name, "resources": {"requests": {"storage": "1Gi"}}});
+        let mut claim = self.object("v1", "PersistentVolumeClaim", spec);
+        claim["metadata"]["name"] = json!(name);
+        vec![json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": volume}), claim]
     }
 
     fn workload(&self) -> Value {
@@ -152,7 +163,16 @@ impl Item<'_> {
                 }
                 self.object("apps/v1", "Deployment", spec)
             }
-            "statefulset" => self.object("apps/v1", "StatefulSet", spec),
+            "statefulset" => {
+                if self.value("own").is_some() {
+                    let claim =
+                        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+                    spec["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": claim}]);
+                    spec["template"]["spec"]["containers"][0]["volumeMounts"] =
+                        json!([{"name": "data", "mountPath": "/data"}]);
+                }
+                self.object("apps/v1", "StatefulSet", spec)
+            }
             "job" => {
                 let mut spec = json!({"backoffLimit": self.number("retries").unwrap_or(6), "template": template});
                 spec["template"]["spec"]["restartPolicy"] = json!("Never");

@@ -10,7 +10,7 @@ use copepod_api::{
 use copepod_problems::NodeLoss;
 use serde_json::{Value, json};
 
-use crate::{drains::tests::cluster::Cluster, losses::volumes_by_node};
+use crate::{OutageChecker, drains::tests::cluster::Cluster};
 
 const NO_COPY: &str = "it has no standby, and no scheduled backup outside the cluster";
 
@@ -69,7 +69,8 @@ fn with_hour_old_volume() -> Cluster {
 }
 
 fn describe_copy(cluster: &Cluster) -> String {
-    let loss = NodeLoss { volumes: volumes_by_node(&cluster.view).remove("n1").unwrap(), ..NodeLoss::default() };
+    let mut loss = NodeLoss { node: "n1".to_owned(), ..NodeLoss::default() };
+    OutageChecker::new(&cluster.view, &[]).check_loss(&mut loss);
     loss.lines(cluster.now).concat().strip_prefix("pvc/db in db is down; ").unwrap().to_owned()
 }
 

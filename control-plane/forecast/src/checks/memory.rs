@@ -10,12 +10,12 @@ use copepod_api::{
     node::default_memory_reserve,
     resource::{NODES, PODS},
 };
-use copepod_problems::{LossOutcome, MemoryShortfall, NodeLoss};
+use copepod_problems::MemoryShortfall;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
 use serde::Deserialize;
 
-use super::owners;
+use crate::{fork::Fork, owners};
 
 /// A rehearsal is repeated when the peaks have moved by this share of their sum, and by at least `DRIFT_BYTES_MIN`.
 const DRIFT_PERCENT: u64 = 5;
@@ -65,17 +65,17 @@ impl RehearsedMemory {
     }
 }
 
-/// Records the nodes that are overloaded after the loss, and marks the workloads whose replacements go there.
-pub fn add_shortages(loss: &mut NodeLoss, after: &View, measured: &MeasuredMemory) {
-    let targets: BTreeSet<&String> = loss.workloads.iter().flat_map(|entry| &entry.replacements).collect();
-    loss.shortages = targets.into_iter().filter_map(|node| shortfall(after, node, measured)).collect();
+/// The nodes that have got new pods on the fork since `before`, and do not have the memory for them.
+pub fn shortages(before: &View, fork: &Fork<'_>, measured: &MeasuredMemory) -> Vec<MemoryShortfall> {
+    let targets: BTreeSet<&str> = new_pods(before, fork).filter_map(|pod| pod.node.as_deref()).collect();
+    targets.into_iter().filter_map(|node| shortfall(&fork.view, node, measured)).collect()
+}
 
-    for entry in loss.workloads.iter_mut().filter(|entry| entry.outcome == LossOutcome::Restarts) {
-        if let Some(shortage) = loss.shortages.iter().find(|it| entry.replacements.contains(&it.node)) {
-            entry.outcome = LossOutcome::ShortOfMemory;
-            entry.reason = format!("{} runs out of memory", shortage.node);
-        }
-    }
+/// The lasting pods that the fork has created since `before`.
+pub fn new_pods<'a>(before: &'a View, fork: &'a Fork<'_>) -> impl Iterator<Item = &'a Object> {
+    let pods = fork.touched().filter(|key| key.resource == PODS).filter_map(|key| fork.view.object(key));
+    let new = pods.filter(|pod| before.object(&pod.key).is_none_or(|old| old.meta.uid != pod.meta.uid));
+    new.map(|pod| &**pod).filter(|pod| owners::is_lasting(pod))
 }
 
 fn shortfall(view: &View, node: &str, measured: &MeasuredMemory) -> Option<MemoryShortfall> {

@@ -29,7 +29,7 @@ pub fn is_replica(pod: &Object) -> bool {
     is_lasting(pod) && pod.meta.controller().is_none_or(|owner| !matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
 }
 
-/// The uid of the pod's workload, which is the pod itself if it has no controller.
+/// The uid of the pod's workload, which is the pod itself if it has no controller or another pod controls it.
 pub fn workload_uid<'v>(view: &'v View, pod: &'v Object) -> &'v str {
     top_owner(view, pod).map_or(pod.meta.uid.as_str(), |owner| owner.uid.as_str())
 }
@@ -51,11 +51,12 @@ pub fn pods_of<'v>(view: &'v View, uid: &str) -> Vec<&'v Object> {
     let sets = view.dependents(uid).filter(|set| set.key.resource == REPLICA_SETS);
     let owned = view.dependents(uid).chain(sets.flat_map(|set| view.dependents(&set.meta.uid)));
 
-    owned.map(|pod| &**pod).filter(|pod| pod.key.resource == PODS && is_replica(pod)).collect()
+    let pods = owned.map(|pod| &**pod).filter(|pod| pod.key.resource == PODS && is_replica(pod));
+    pods.filter(|pod| pod.meta.controller().is_none_or(|owner| owner.kind != "Pod")).collect()
 }
 
 fn top_owner<'v>(view: &'v View, pod: &'v Object) -> Option<&'v OwnerReference> {
-    let owner = pod.meta.controller()?;
+    let owner = pod.meta.controller().filter(|owner| owner.kind != "Pod")?;
     if owner.kind != "ReplicaSet" {
         return Some(owner);
     }
