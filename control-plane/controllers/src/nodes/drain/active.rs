@@ -288,7 +288,7 @@ impl<'v> NodeDrain<'v> {
         let action = if self.status.state == DrainState::MovingVolumes {
             "the pods start where their volumes are, which `copepod volume list` shows"
         } else if self.status.workloads.iter().any(|entry| entry.state == MoveState::Blocked) {
-            "add replicas, change the PodDisruptionBudget, or pass --disable-eviction to ignore it"
+            "change the PodDisruptionBudget, or pass --disable-eviction to ignore it"
         } else if self.request.move_volumes {
             "`copepod why` explains a workload that does not start, and `copepod volume list` shows where its volume is"
         } else {

@@ -116,9 +116,17 @@ pub fn take<'v>(drains: &mut ActiveDrains<'v>, step: DrainStep<'v>, plan: &mut P
 
 /// Records that a step was refused, instead of taking it.
 pub fn record_refusal(drains: &mut ActiveDrains<'_>, step: &DrainStep<'_>, why: &Status) {
-    let message = work_queue::budget_refusal(why).unwrap_or(why.message()).to_owned();
-
     let entry = &mut drains.moves[step.index].entry;
+    let message = match work_queue::budget_refusal(why) {
+        // The budget would blame pods that only this drain keeps from running.
+        Some(_) if entry.stranded > 0 => format!(
+            "its PodDisruptionBudget is used up by the replicas that stop first and cannot start elsewhere ({})",
+            entry.reason
+        ),
+        Some(refusal) => refusal.to_owned(),
+        None => why.message().to_owned(),
+    };
+
     let count = entry.refusal.as_ref().map_or(0, |refusal| refusal.count).saturating_add(1);
     entry.refusal = Some(MoveRefusal { message, at: drains.now, count });
 }

@@ -228,6 +228,24 @@ fn the_plan_shows_downtime_and_refuses_a_drain_that_cannot_finish() {
 }
 
 #[test]
+fn a_budget_that_the_drain_itself_uses_up_is_explained_and_the_advice_works() {
+    let mut cluster = Cluster::of("node n1 | node n2 | statefulset db 3 own=n1,n2,n1 unavailable=1", 1);
+    let refusal = plan(&cluster).unwrap_err();
+    let message = refusal.message();
+    assert!(message.contains("cannot start elsewhere (the local volume of PVC data-db-0 is there)"), "{message}");
+    assert!(message.contains("`copepod drain n1 --disable-eviction`") && !message.contains("not ready"), "{message}");
+
+    cluster.start_drain("n1", &copepod_api::drain::DrainRequest { disable_eviction: true, ..Default::default() });
+    cluster.finish_drain();
+    let request = RebootRequest { nodes: vec!["n1".to_owned()], ..RebootRequest::default() };
+    let mut seed = 99;
+    plan_reboot(&cluster.view, request, &MeasuredMemory::default(), &[], cluster.now, &mut || roll(&mut seed), &|| {
+        true
+    })
+    .unwrap();
+}
+
+#[test]
 fn the_plan_says_when_pods_come_from_earlier_reboots() {
     let effects = plan(&Cluster::of("node n1 | deployment web 1 | node n2", 1)).unwrap().effects;
 
