@@ -94,6 +94,25 @@ impl<'a> Fork<'a> {
         Fork { controllers, is_lean: true, ..self }
     }
 
+    /// Lets the scheduler decide on the pods that are already waiting, without recording that or waking a controller.
+    ///
+    /// A new scheduler reads the whole view, so it would otherwise place these pods along with those of a change, and
+    /// everything that follows from their start would seem to be an effect of that change.
+    pub fn place_waiting_pods(&mut self, goes_on: &dyn Fn() -> bool) {
+        for _ in 0..ROUNDS_MAX {
+            let events = std::mem::take(&mut self.events);
+            for plan in self.scheduler.schedule(&self.view, &events, self.now).into_iter().take_while(|_| goes_on()) {
+                self.commit_decision(&plan);
+            }
+            if self.events.is_empty() {
+                break;
+            }
+        }
+
+        self.before.clear();
+        self.preempted.clear();
+    }
+
     pub fn touched(&self) -> impl Iterator<Item = &Key> {
         self.before.keys()
     }

@@ -79,6 +79,7 @@ pub fn forecast(
 ) -> StatusResult<Forecast> {
     let mut fork = Fork::of(view, now, dice);
     fork.scheduler.set_measured_memory(measured_memory.clone());
+    fork.place_waiting_pods(goes_on);
     fork.commit(requests)?;
 
     // The requests may have moved volumes, and no controller has withdrawn an address yet.
@@ -122,12 +123,16 @@ mod tests {
     use copepod_api::{
         Patch, RequestAction, User,
         k8s_openapi::api::{apps::v1::Deployment, batch::v1::CronJob, core::v1::Namespace},
-        resource::{NODES, PODS, REPLICA_SETS},
+        resource::{INGRESSES, NODES, PODS, REPLICA_SETS},
     };
     use copepod_registry::{TxnEnv, transact};
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::drains::tests::{
+        cluster::Cluster,
+        workloads::{self, create},
+    };
 
     pub fn roll(seed: &mut u64) -> u64 {
         *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -310,6 +315,54 @@ mod tests {
         )
         .unwrap();
         assert!(!cut.is_settled && (1..5_000).contains(&places(&cut).values().sum::<usize>()));
+    }
+
+    #[test]
+    fn what_is_going_on_in_other_namespaces_is_no_effect_of_a_change() {
+        let site = |name: &str| {
+            let mut requests = workloads::requests(&format!("deployment {name} 2"));
+            let metadata = json!({"namespace": name, "name": name});
+            let spec = json!({"selector": {"app": name}, "ports": [{"port": 80}]});
+            requests.push(create(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})));
+
+            let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+            let spec = json!({"defaultBackend": backend});
+            let mut ingress = create(
+                json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": spec}),
+            );
+            ingress.target.resource = INGRESSES;
+            requests.push(ingress);
+            requests
+        };
+        let others =
+            ["statefulset db 2 own=n1,n2", "job mail 1", "deployment large 1 cpu=9000", "deployment team 2 quota=1"];
+        let deletion = Request::delete::<Namespace>(&User::system("admin"), "", "old", Default::default());
+
+        let mut cluster = Cluster::of("node n1 | node n2 | deployment old 2", 1);
+        for request in others.into_iter().flat_map(workloads::requests).chain(site("blog")).chain([deletion]) {
+            cluster.submit(&[request]);
+        }
+
+        // The condition is evaluated after every step of the cluster.
+        cluster.run_until(|cluster| {
+            let memory = MeasuredMemory::default();
+            let mut seed = 2;
+            let plan =
+                forecast(&cluster.view, &site("web"), &memory, &[], cluster.now, &mut || roll(&mut seed), &|| true);
+
+            let changed = plan.unwrap().changes.into_keys();
+            let foreign: Vec<Key> = changed.filter(|key| key.namespace() != "web" && key.name() != "web").collect();
+            assert_eq!(foreign, []);
+            cluster.n_ready("db") == 2 && cluster.n_ready("blog") == 2 && cluster.pods("old").count() == 0
+        });
+    }
+
+    #[test]
+    fn a_waiting_pod_for_which_a_change_makes_room_is_its_effect() {
+        let cluster = Cluster::of("node n1 | deployment web 1 cpu=3000 | deployment other 1 cpu=3000", 1);
+        let stop = Request::merge::<Deployment>(&User::system("admin"), "web", "web", json!({"spec": {"replicas": 0}}));
+
+        assert_eq!(places(&play(&cluster.view, stop)), BTreeMap::from([("n1".to_owned(), 1)]));
     }
 
     #[test]
