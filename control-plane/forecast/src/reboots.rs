@@ -9,6 +9,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Node,
     reboots::{RebootPlan, RebootRequest},
     resource::NODES,
+    time::SignedDuration,
 };
 use copepod_controllers::nodes::{drain::jobs, reboot::release_patch};
 use copepod_problems::MemoryShortfall;
@@ -127,6 +128,9 @@ fn play_turn(
 
     fork.commit(&[Request::merge::<Node>(&user, "", node, release_patch(was_cordoned))])?;
     fork.run_until_stable(PlayLimit::EndOfDrains, goes_on);
+
+    // Creation times have whole seconds, so the next drain could take this one's replacements for its own.
+    fork.now = fork.now.checked_add(SignedDuration::from_secs(1)).unwrap_or(fork.now);
     Ok(Turn { lines, shortages })
 }
 

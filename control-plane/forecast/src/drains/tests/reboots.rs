@@ -253,6 +253,16 @@ fn the_plan_says_when_pods_come_from_earlier_reboots() {
     assert_eq!(effects["n2"][0], "by then, the earlier reboots have moved 1 pod to n2");
 }
 
+#[test]
+fn the_plan_lists_one_target_for_one_pod() {
+    let effects = plan(&Cluster::of("node n1 | node n2 | node n3 | node n4 | deployment web 4", 1)).unwrap().effects;
+
+    for lines in effects.values().filter(|lines| lines.len() == 1) {
+        assert!(lines[0].contains("moves to") && !lines[0].contains(','), "{effects:?}");
+    }
+    assert!(effects.values().filter(|lines| lines.len() == 1).count() > 1, "{effects:?}");
+}
+
 /// Reports that the container of the workload `web` has just started.
 fn report_start(cluster: &mut Cluster) {
     let name = cluster.pods("web").next().unwrap().key.name().to_owned();
