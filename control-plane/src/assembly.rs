@@ -183,7 +183,9 @@ impl<'a> Assembly<'a> {
         let name = &self.config.member.name;
         let disk = ServerDisk::new(name, &self.config.member.data_dir, self.forwarder.clone());
         let memory_peaks = self.memory_peaks.clone();
-        let losses = Arc::new(LossWatch::new(self.opened.replica.clone(), Box::new(move || memory_peaks.current())));
+        let measured_memory = Box::new(move || memory_peaks.current());
+        let rebalances = self.config.rebalancing_delay.is_some();
+        let losses = Arc::new(LossWatch::new(self.opened.replica.clone(), measured_memory, rebalances));
         Arc::new(ClusterAlerts {
             name: name.clone(),
             replica: self.opened.replica.clone(),

@@ -177,7 +177,7 @@ fn silence(node: &str, now: Timestamp) -> Request {
 }
 
 /// Distinct numbers for the uids on a fork. They depend on the revision, so a fork of a fork gets other ones.
-fn dice_for(view: &View) -> impl FnMut() -> u64 + use<> {
+pub(crate) fn dice_for(view: &View) -> impl FnMut() -> u64 + use<> {
     let mut counter = view.revision().0 << 24;
     move || {
         counter = counter.wrapping_add(1);

@@ -14,7 +14,7 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Object, Plan, Request, Timestamp,
+    ClusterLevel, Key, Object, Plan, Request, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     rebalancing::{RebalancingMove, is_exempt},
     resource::{DEPLOYMENTS, NODES, PODS},
@@ -29,6 +29,7 @@ use self::nodes::ActiveNode;
 use crate::{
     drains::remove_webhooks,
     fork::{Fork, PlayLimit},
+    losses::dice_for,
 };
 
 /// How long a workload is left alone after a move has failed.
@@ -63,15 +64,32 @@ struct Candidate<'a> {
 impl Rebalancer<'_> {
     /// Returns the requests that start one move, or else the time at which a move may become possible without an event.
     pub fn plan(&self, dice: &mut dyn FnMut() -> u64, goes_on: &dyn Fn() -> bool) -> Plan {
-        let view = self.view;
-        let mut plan = Plan::nothing();
-        if view.count(&NODES) < 2 || is_paused(view) {
-            return plan;
+        if self.view.count(&NODES) < 2 || is_paused(self.view) {
+            return Plan::nothing();
         }
 
+        let deployments: Vec<&Object> = self.view.objects(&DEPLOYMENTS, None).map(|object| &**object).collect();
+        self.plan_among(&deployments, dice, goes_on)
+    }
+
+    /// Returns whether a replica of the workload is moving, or will move after the delay and the moves of others.
+    pub fn will_separate(&self, key: &Key, goes_on: &dyn Fn() -> bool) -> bool {
+        let view = self.view;
+        let deployment = view.object(key).filter(|_| key.resource == DEPLOYMENTS && view.level() >= ClusterLevel::FOUR);
+        let Some(deployment) = deployment else { return false };
+
+        let mut pods = view.dependents(&deployment.meta.uid).flat_map(|set| view.dependents(&set.meta.uid));
+        let without_delay = Rebalancer { delay: Duration::ZERO, ..*self };
+        pods.any(|pod| RebalancingMove::in_progress(&pod.meta).is_some())
+            || !without_delay.plan_among(&[deployment], &mut dice_for(view), goes_on).requests.is_empty()
+    }
+
+    fn plan_among(&self, deployments: &[&Object], dice: &mut dyn FnMut() -> u64, goes_on: &dyn Fn() -> bool) -> Plan {
+        let view = self.view;
+        let mut plan = Plan::nothing();
         let nodes = nodes::survey(view, self.measured_memory);
         let placements: Vec<Placement<'_>> =
-            view.objects(&DEPLOYMENTS, None).filter_map(|deployment| self.placement(deployment, &mut plan)).collect();
+            deployments.iter().filter_map(|deployment| self.placement(deployment, &mut plan)).collect();
 
         let mut candidates: Vec<Candidate<'_>> = placements.iter().filter_map(|it| it.candidate(&nodes)).collect();
         if candidates.is_empty() {

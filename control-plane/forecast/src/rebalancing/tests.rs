@@ -42,9 +42,12 @@ fn replicas_are_separated_in_the_sixth_minute_after_a_node_returns() {
     let mut scene = Scene::of("node n1 | deployment web 2 budget=2 | deployment api 2 tmpfs | node n2", 1);
     scene.set_ready("n2", "Unknown");
     assert_eq!(scene.run(HOUR), 0);
+    assert!(!scene.will_separate("web"));
 
     scene.set_ready("n2", "True");
     let returned = scene.cluster.now;
+    scene.cluster.wait(0);
+    assert!(scene.will_separate("web") && scene.will_separate("api"));
     assert_eq!(scene.run(5 * MINUTE - 2), 0);
     assert_eq!(scene.run(MINUTE), 2);
 
@@ -76,6 +79,7 @@ fn pods_stay_if_a_move_would_do_harm_or_gain_nothing() {
         "job web 1",
     ] {
         let mut scene = Scene::of(&format!("node n1 | {workload} | node n2 cpu=1000"), 1);
+        assert!(!scene.will_separate("web"), "{workload}");
         assert_eq!(scene.run(HOUR), 0, "{workload}");
     }
 }
@@ -355,19 +359,26 @@ impl Scene {
         scene.cluster.submit(&plan.requests);
         scene.cluster.wait(0);
         assert_eq!(scene.cluster.places("web"), "n1 n1 n2");
-        assert!(scene.plan().is_nothing());
+        assert!(scene.plan().is_nothing() && scene.will_separate("web"));
         scene
     }
 
-    fn plan(&self) -> Plan {
-        let rebalancer = Rebalancer {
+    fn rebalancer(&self) -> Rebalancer<'_> {
+        Rebalancer {
             view: &self.cluster.view,
             measured_memory: &self.measured_memory,
             delay: Duration::from_secs(300),
             now: self.cluster.now,
-        };
+        }
+    }
+
+    fn plan(&self) -> Plan {
         let mut seed = u64::MAX - self.cluster.view.revision().0;
-        rebalancer.plan(&mut || roll(&mut seed), &|| true)
+        self.rebalancer().plan(&mut || roll(&mut seed), &|| true)
+    }
+
+    fn will_separate(&self, name: &str) -> bool {
+        self.rebalancer().will_separate(&Key::new(DEPLOYMENTS, name, name), &|| true)
     }
 
     /// Returns whether a write would cause another decision. The write is not stored.

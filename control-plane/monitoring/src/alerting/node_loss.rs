@@ -8,6 +8,7 @@ mod summary;
 mod timing;
 
 use std::{
+    collections::BTreeSet,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -17,7 +18,7 @@ use copepod_api::{Key, NodeReadiness, Request, Status, StatusResult, Timestamp, 
 use copepod_base::{lock, task};
 use copepod_forecast::{
     KnownServer, LossRehearsal, OutageChecker, RehearsedMemory, affects_placement, changes_placement,
-    nodes_of_workload, worsened_losses,
+    nodes_of_workload, rebalancing::Rebalancer, worsened_losses,
 };
 use copepod_problems::{Finding, LossReport, NodeLoss};
 use copepod_replica::Replica;
@@ -40,15 +41,23 @@ const MEMORY_INTERVAL: Duration = Duration::from_secs(15);
 pub struct LossWatch {
     replica: Replica,
     measured_memory: Box<dyn Fn() -> MeasuredMemory + Send + Sync>,
+    /// Whether the leader separates replicas that share a node.
+    rebalances: bool,
     latest: Mutex<LossReport>,
+    /// The workloads whose replicas share a node in that report, and which rebalancing is about to separate.
+    separating: Mutex<BTreeSet<Key>>,
 }
 
 /// Clears the report when the leadership ends.
 struct ReportGuard<'a>(&'a Mutex<LossReport>);
 
 impl LossWatch {
-    pub fn new(replica: Replica, measured_memory: Box<dyn Fn() -> MeasuredMemory + Send + Sync>) -> LossWatch {
-        LossWatch { replica, measured_memory, latest: Mutex::default() }
+    pub fn new(
+        replica: Replica,
+        measured_memory: Box<dyn Fn() -> MeasuredMemory + Send + Sync>,
+        rebalances: bool,
+    ) -> LossWatch {
+        LossWatch { replica, measured_memory, rebalances, latest: Mutex::default(), separating: Mutex::default() }
     }
 
     /// Rehearses whenever placement has changed and settled, while this server leads.
@@ -128,7 +137,12 @@ impl LossWatch {
 
     pub(super) fn symptoms(&self, view: &View) -> Vec<Symptom> {
         let at_risk = lock(&self.latest).nodes.iter().filter(|loss| loss.is_at_risk()).cloned().collect();
-        self.for_reader(view, at_risk, &|_| true).iter().flat_map(risks::symptoms).collect()
+        let mut symptoms: Vec<Symptom> =
+            self.for_reader(view, at_risk, &|_| true).iter().flat_map(risks::symptoms).collect();
+
+        let separating = lock(&self.separating);
+        symptoms.retain(|symptom| !separating.contains(&symptom.source));
+        symptoms
     }
 
     /// The risks of a node or a workload, for `why`. Without a current result, this rehearses their nodes and blocks.
@@ -163,16 +177,24 @@ impl LossWatch {
     /// Replaces the report, and returns the measurements that it depends on. After a panic the previous report stays.
     async fn rehearse_all(&self, view: View) -> RehearsedMemory {
         let measured = (self.measured_memory)();
+        let rebalances = self.rebalances;
         let work = task::blocking("node loss rehearsal", move || {
             let began = Instant::now();
-            let rehearsal = LossRehearsal::new(&view, &measured, Timestamp::now());
-            let nodes = rehearsal.lose_each(&|| began.elapsed() < REHEARSAL_TIMEOUT);
+            let goes_on = || began.elapsed() < REHEARSAL_TIMEOUT;
+            let nodes = LossRehearsal::new(&view, &measured, Timestamp::now()).lose_each(&goes_on);
+
+            let rebalancer =
+                Rebalancer { view: &view, measured_memory: &measured, delay: Duration::ZERO, now: Timestamp::now() };
+            let concentrated = nodes.iter().flat_map(|loss| &loss.workloads).filter(|entry| entry.is_concentrated);
+            let mut separating: BTreeSet<Key> = concentrated.map(|entry| entry.workload.key()).collect();
+            separating.retain(|key| rebalances && goes_on() && rebalancer.will_separate(key, &goes_on));
 
             tracing::debug!(n_nodes = nodes.len(), took = ?began.elapsed(), "rehearsed the failure of each node");
-            (nodes, RehearsedMemory::of(&view, &measured))
+            (nodes, separating, RehearsedMemory::of(&view, &measured))
         });
 
-        let Ok((nodes, memory)) = work.await else { return RehearsedMemory::default() };
+        let Ok((nodes, separating, memory)) = work.await else { return RehearsedMemory::default() };
+        *lock(&self.separating) = separating;
         *lock(&self.latest) = LossReport { rehearsed_at: Some(Timestamp::now()), is_current: true, nodes };
         memory
     }
