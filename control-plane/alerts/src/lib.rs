@@ -37,7 +37,7 @@ pub use copepod_problems::{
 pub use disk_trend::{DiskForecast, DiskTrend};
 pub use ledger::{AlertLedger, alert_as_finding, alert_for_reader_of_pods, repeats_diagnosis};
 pub use open_alerts::{DIAGNOSES_MAX, OpenAlert};
-pub use planned_work::{PlannedWork, ServerAddress};
+pub use planned_work::PlannedWork;
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};

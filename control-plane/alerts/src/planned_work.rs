@@ -18,7 +18,7 @@ use copepod_api::{
     volume_state::VolumeState,
 };
 use copepod_controllers::{
-    nodes::reboot,
+    nodes::{reboot, servers::KnownServer},
     planned_outages::{Interruption, Maintenance},
 };
 use copepod_gateways::objects::{GRPC_ROUTES, HTTP_ROUTES};
@@ -52,14 +52,6 @@ pub struct PlannedWork<'a> {
     displaced: BTreeMap<Key, &'a str>,
 }
 
-/// A member of the Raft cluster.
-pub struct ServerAddress {
-    pub name: String,
-    /// `host:port`.
-    pub address: String,
-    pub is_voter: bool,
-}
-
 /// The objects of one project. Those without a project count as one application in each namespace.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Application {
@@ -68,7 +60,7 @@ struct Application {
 }
 
 impl<'a> PlannedWork<'a> {
-    pub fn of(view: &'a View, servers: &[ServerAddress], now: Timestamp) -> PlannedWork<'a> {
+    pub fn of(view: &'a View, servers: &[KnownServer], now: Timestamp) -> PlannedWork<'a> {
         let mut work = PlannedWork {
             view,
             now,
@@ -86,7 +78,7 @@ impl<'a> PlannedWork<'a> {
                 work.add_interruption(node.key.name(), &interruption, maintenance.is_some());
             }
             if maintenance.is_some_and(|it| it.may_be_off) {
-                let on_machine = servers.iter().filter(|it| reboot::shares_machine(&it.name, &it.address, node));
+                let on_machine = servers.iter().filter(|it| it.runs_on(node));
                 work.absent_servers.extend(on_machine.map(|server| server.name.clone()));
             }
             work.machines.extend(maintenance.map(|it| (node.key.name(), it)));

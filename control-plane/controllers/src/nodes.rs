@@ -9,5 +9,6 @@ pub mod podgc;
 pub mod pulled_images;
 pub mod rebalancing;
 pub mod reboot;
+pub mod servers;
 pub(crate) mod tolerations;
 pub mod well_known;

@@ -12,10 +12,10 @@ mod tests;
 mod volumes;
 
 use copepod_api::{Key, Object, resource::NODES};
+pub use copepod_controllers::nodes::servers::KnownServer;
 use copepod_problems::{MemoryShortfall, NodeLoss, OutageChecks};
 use copepod_store::View;
 
-pub use self::quorum::KnownServer;
 use self::{addresses::PublishedAddresses, volumes::PinnedVolumes};
 
 /// A cluster that is prepared for checking the outage of any of its machines.

@@ -127,9 +127,9 @@ impl ClusterAlerts {
             symptoms.extend(self.panics.of_cluster().into_iter().map(panic_symptom));
             let (last_found, sites) = (last_found.clone(), sites.clone());
             let mut traffic = crate::usage::route_traffic(&self.hub, TrafficReader::Alerts);
-            let addresses = servers::addresses(&self.replica);
+            let known_servers = servers::known(&self.replica);
             let observe = move || {
-                let planned = PlannedWork::of(&view, &addresses, Timestamp::now());
+                let planned = PlannedWork::of(&view, &known_servers, Timestamp::now());
                 // A quiet site would otherwise be judged by these requests after its interruption.
                 traffic.retain(|route, _| planned.interrupting_node(AlertRule::SITE_FAILING, route).is_none());
                 let find = || {
@@ -206,7 +206,7 @@ impl ClusterAlerts {
             let mut symptoms = self.own_symptoms();
             symptoms.extend(self.panics.report_to(self.store.leader()).await.map(panic_symptom));
             let view = self.store.view();
-            let planned = PlannedWork::of(&view, &servers::addresses(&self.replica), Timestamp::now());
+            let planned = PlannedWork::of(&view, &servers::known(&self.replica), Timestamp::now());
             let alerts = OpenAlert::evaluate(&mut notifier.ledger, &view, symptoms, &planned, Timestamp::now());
             notifier.send(&view, &self.replica);
             self.observations.publish_own(alerts);

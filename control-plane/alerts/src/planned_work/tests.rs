@@ -67,8 +67,8 @@ fn cluster(objects: Vec<Object>) -> View {
     View::restore(Revision(1), at(0), all)
 }
 
-fn servers(count: usize) -> Vec<ServerAddress> {
-    let server = |n| ServerAddress { name: format!("n{n}"), address: format!("10.0.0.{n}:6443"), is_voter: true };
+fn servers(count: usize) -> Vec<KnownServer> {
+    let server = |n| KnownServer { name: format!("n{n}"), address: format!("10.0.0.{n}:6443"), is_voter: true };
     (1..=count).map(server).collect()
 }
 

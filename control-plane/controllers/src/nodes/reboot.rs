@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use copepod_api::{
     ClusterLevel, Key, NodeReadiness, Object, Plan, Request, Timestamp, User,
     drain::{DrainRequest, DrainState, DrainStatus, DrainedWorkload, REQUEST_ANNOTATION},
-    json::{list_at, set_field, text_at},
+    json::set_field,
     reboots::{BootReport, RebootAbility, RebootOutcome, RebootPhase, RollingReboot},
     resource::NODES,
 };
@@ -204,15 +204,8 @@ impl RebootSurvey {
 
 impl SurveyedServer {
     pub fn runs_on(&self, node: &Object) -> bool {
-        shares_machine(&self.name, &self.address, node)
+        super::servers::shares_machine(&self.name, &self.address, node)
     }
-}
-
-/// Whether the server at `host:port` is on a node's machine. `install both` gives both the same name.
-pub fn shares_machine(server: &str, address: &str, node: &Object) -> bool {
-    let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-    let addresses = list_at(node.value(), "status.addresses");
-    server == node.key.name() || addresses.iter().any(|entry| text_at(entry, "address") == host)
 }
 
 /// One step in the turn of a node.

@@ -17,8 +17,8 @@ use copepod_alerts::Symptom;
 use copepod_api::{Key, NodeReadiness, Request, Status, StatusResult, Timestamp, resource::NODES};
 use copepod_base::{lock, task};
 use copepod_forecast::{
-    KnownServer, LossRehearsal, OutageChecker, RehearsedMemory, affects_placement, changes_placement,
-    nodes_of_workload, rebalancing::Rebalancer, worsened_losses,
+    LossRehearsal, OutageChecker, RehearsedMemory, affects_placement, changes_placement, nodes_of_workload,
+    rebalancing::Rebalancer, worsened_losses,
 };
 use copepod_problems::{Finding, LossReport, NodeLoss};
 use copepod_replica::Replica;
@@ -26,6 +26,7 @@ use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
 
 use self::timing::RehearsalTiming;
+use super::servers;
 
 /// How long one rehearsal of all nodes may take. The nodes that it has not reached by then have no result.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -205,7 +206,7 @@ impl LossWatch {
             return Status::not_found(&NODES, name);
         }
 
-        let Some(server) = self.servers().into_iter().find(|server| server.name == name) else {
+        let Some(server) = servers::known(&self.replica).into_iter().find(|server| server.name == name) else {
             return Status::not_found(&NODES, name);
         };
 
@@ -218,11 +219,6 @@ impl LossWatch {
                 "{name} is a server without a node, so no pod stops with it; `copepod status` shows whether a server may fail"
             ),
         })
-    }
-
-    fn servers(&self) -> Vec<KnownServer> {
-        let members = self.replica.members().into_iter();
-        members.map(|it| KnownServer { name: it.name, address: it.address, is_voter: !it.learner }).collect()
     }
 
     fn current(&self, nodes: &[&str]) -> Option<Vec<NodeLoss>> {
@@ -244,7 +240,7 @@ impl LossWatch {
             return losses;
         }
 
-        let servers = self.servers();
+        let servers = servers::known(&self.replica);
         let checker = OutageChecker::new(view, &servers);
 
         let mut shown = Vec::new();

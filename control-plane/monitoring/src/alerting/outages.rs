@@ -52,7 +52,7 @@ impl OutageWatch {
                 let last = seen_at.or(before_start.take());
                 if let Some(last) = last.filter(|last| is_leading && now.duration_since(*last) >= OUTAGE_MIN) {
                     let [since, until] = [last, now].map(|at| Timestamp::from_second(at.as_second()).unwrap_or(at));
-                    let planned = PlannedWork::of(&replica.view(), &servers::addresses(replica), now).costs_quorum();
+                    let planned = PlannedWork::of(&replica.view(), &servers::known(replica), now).costs_quorum();
                     *lock(&self.unrecorded) =
                         Some(ControlPlaneOutage { since, until, server: name.to_owned(), planned });
                 }

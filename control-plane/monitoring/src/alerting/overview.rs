@@ -27,7 +27,7 @@ pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, replica: &Rep
     }
 
     let mut overview = question.answer(survey.alerts, unchecked);
-    if has_no_leader && !PlannedWork::of(question.view, &servers::addresses(replica), question.now).costs_quorum() {
+    if has_no_leader && !PlannedWork::of(question.view, &servers::known(replica), question.now).costs_quorum() {
         overview.verdict = StatusVerdict::Critical;
     }
     if sees_machines {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use copepod_alerts::{AlertRule, ServerAddress, Symptom};
+use copepod_alerts::{AlertRule, Symptom};
 use copepod_api::{Key, Resource};
 use copepod_base::disk::DiskBytes;
 use copepod_diagnosis::FindingSubject;
+use copepod_forecast::KnownServer;
 use copepod_membership::start_check::StartProblems;
 use copepod_replica::{LogReserveLeft, RaftHealth, RaftMember, Replica};
 use copepod_store::LogStall;
@@ -14,9 +15,9 @@ pub fn server(name: &str) -> FindingSubject {
     FindingSubject::new(&Key::new(Resource::known("copepod.io", "servers"), "", name), "Server")
 }
 
-pub fn addresses(replica: &Replica) -> Vec<ServerAddress> {
+pub fn known(replica: &Replica) -> Vec<KnownServer> {
     let members = replica.members().into_iter();
-    members.map(|it| ServerAddress { name: it.name, address: it.address, is_voter: !it.learner }).collect()
+    members.map(|it| KnownServer { name: it.name, address: it.address, is_voter: !it.learner }).collect()
 }
 
 /// `health` is the leader's, and `leader` its name.

@@ -1,0 +1,35 @@
+//! Which server runs on the machine of which node.
+
+use copepod_api::{
+    Object,
+    json::{list_at, text_at},
+};
+
+/// A member of the control plane.
+#[derive(Clone, Debug)]
+pub struct KnownServer {
+    pub name: String,
+    /// `host:port`.
+    pub address: String,
+    pub is_voter: bool,
+}
+
+impl KnownServer {
+    pub fn runs_on(&self, node: &Object) -> bool {
+        shares_machine(&self.name, &self.address, node)
+    }
+
+    pub fn host(&self) -> &str {
+        host_of(&self.address)
+    }
+}
+
+/// A server shares a machine with a node if it has one of the node's addresses, or its name, as after `install both`.
+pub(super) fn shares_machine(server: &str, address: &str, node: &Object) -> bool {
+    server == node.key.name()
+        || list_at(&node.to_value(), "status.addresses").iter().any(|it| text_at(it, "address") == host_of(address))
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
