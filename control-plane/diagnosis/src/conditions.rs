@@ -15,14 +15,15 @@ use copepod_api::{
     },
     volume_copies::VolumeRecord,
 };
+use copepod_controllers::published_addresses::PublishedAddresses;
 use copepod_problems::{Cause, Finding};
+use copepod_store::View;
 use copepod_upgrades::BuildInfo;
 
 use crate::{
     inquiry::{INTERNAL_ERROR, Inquiry, REPORT_BUG},
     refused_nodes, restores,
     terms::{in_own_terms, is_of_compose},
-    visitors,
 };
 
 /// Conditions that should hold, of built-in kinds, of those that follow Kubernetes' conventions, and of gateways.
@@ -139,7 +140,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             namespace => format!("{} -n {namespace}", object.key.name()),
         };
         if cause == Cause::NodeNotReady && status == "Unknown" {
-            visitors::add_failing_address(inquiry.view, object, &mut finding);
+            add_failing_address(inquiry.view, object, &mut finding);
         }
         if cause == Cause::NodeNotReady {
             finding.cures.extend(refused_version_cure(object, inquiry.view.level()));
@@ -163,6 +164,19 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         let cure = "install the cloud's controller manager, or read its log";
         inquiry.findings.push(Finding::new(Cause::NodeUnhealthy, object, message).cure(cure));
     }
+}
+
+/// Adds that requests to the address of a silent node fail, if visitors can use that address. It mentions no site, so it
+/// is for whoever may read the node.
+fn add_failing_address(view: &View, node: &Object, finding: &mut Finding) {
+    let addresses = PublishedAddresses::of(view).of_failed_machine(node).join(" and ");
+    if addresses.is_empty() {
+        return;
+    }
+
+    let cause = finding.message.trim_end_matches('.');
+    finding.message = format!("{cause}; while it is down or cut off, visitors' requests to {addresses} fail");
+    finding.cures.push(format!("if DNS records point to {addresses}, change them to another node"));
 }
 
 /// For a node that is down.

@@ -32,7 +32,6 @@ mod standbys;
 mod terms;
 #[cfg(test)]
 mod tests;
-mod visitors;
 mod volume_operations;
 mod workloads;
 

@@ -4,7 +4,6 @@
 //! read from the fork too (`memory`). The quorum, the volumes and the addresses depend on the machines, not on where
 //! the pods go, so they are read from the cluster as it is before the forecast.
 
-mod addresses;
 pub(crate) mod memory;
 mod quorum;
 #[cfg(test)]
@@ -13,10 +12,11 @@ mod volumes;
 
 use copepod_api::{Key, Object, resource::NODES};
 pub use copepod_controllers::nodes::servers::KnownServer;
+use copepod_controllers::published_addresses::PublishedAddresses;
 use copepod_problems::{MemoryShortfall, NodeLoss, OutageChecks};
 use copepod_store::View;
 
-use self::{addresses::PublishedAddresses, volumes::PinnedVolumes};
+use self::volumes::PinnedVolumes;
 
 /// A cluster that is prepared for checking the outage of any of its machines.
 pub struct OutageChecker<'a> {

@@ -9,10 +9,11 @@ use copepod_api::{
     address_pools::ANNOUNCED_BY,
     json::{self, list_at, text_at},
     k8s_openapi::api::{core::v1::Service, networking::v1::Ingress},
-    resource::SERVICES,
+    resource::{INGRESSES, SERVICES},
 };
-use copepod_controllers::{node_addresses, services::load_balancer::pooled};
 use copepod_store::View;
+
+use crate::{node_addresses, services::load_balancer::pooled};
 
 pub struct PublishedAddresses<'a> {
     view: &'a View,
@@ -53,6 +54,22 @@ impl<'a> PublishedAddresses<'a> {
             return node_addresses::addresses_of(&[node]);
         }
         Vec::new()
+    }
+
+    /// The addresses of a node that has failed, if anything was published at them. They have been withdrawn since, so
+    /// this goes by whether sites use the addresses of the other nodes.
+    pub fn of_failed_machine(&self, node: &Object) -> Vec<String> {
+        let others = node_addresses::candidates(self.view, None);
+        let uses_nodes = if others.is_empty() {
+            self.view.count(&INGRESSES) > 0
+        } else {
+            node_addresses::addresses_of(&others).iter().any(|address| self.listed.contains(address))
+        };
+
+        if uses_nodes && !node_addresses::is_excluded(node) {
+            return node_addresses::addresses_of(&[node]);
+        }
+        self.of_machine(node)
     }
 
     /// The addresses of AddressPools that the node announces.
