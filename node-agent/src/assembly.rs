@@ -80,6 +80,7 @@ pub async fn run_agent(
     let reports = lower.reports(object, &backends, &data_path);
     let usage = reports.usage.clone();
     let unconfirmed_pods = workers.unconfirmed_pods();
+    let observing = data_path.keep_observed(connection_state.subscribe(), &lower.statuses);
     let session = ControlPlaneSession { dial, api: api.clone(), connection_state, updates, unconfirmed_pods, reports };
     let sessions = {
         let _entered = session_runtime.enter();
@@ -100,6 +101,7 @@ pub async fn run_agent(
         task::exit_on_end("usage", usage.keep_sampling()).boxed(),
         task::exit_on_end("images after a reboot", images.verify_after_reboot().then(|()| pending())).boxed(),
         task::exit_on_end("data path", data_path.keep_applied()).boxed(),
+        task::exit_on_end("observed endpoints", observing).boxed(),
         task::exit_on_end("network monitor", data_path.keep_checked(address, api, &config.network_verdict)).boxed(),
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
         task::exit_on_end("journal", assignments.keep_written()).boxed(),

@@ -1,14 +1,24 @@
 //! Keeps the network backend up to date with the view, and says which revision it has reached.
 
-use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
+mod observations;
+
+use std::{
+    net::IpAddr,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use copepod_api::Timestamp;
 use copepod_assignments::{NodeView, NodeViewReader};
-use copepod_cluster_client::{ApiClient, EventRecorder};
+use copepod_base::lock;
+use copepod_cluster_client::{ApiClient, EventRecorder, StatusManager};
 use copepod_host::{node_conditions::NodeConditions, stalls::AgentWork};
-use copepod_interfaces::{BackendError, NetworkBackend, NetworkCondition};
+use copepod_interfaces::{AgentConnectionState, BackendError, NetworkBackend, NetworkCondition};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+
+use self::observations::{NodeObservations, OwnPodState};
 
 /// The data path is applied again after this time even without a change. Restarted firewalls remove rules of others,
 /// and links that go down remove routes, without telling anybody.
@@ -19,6 +29,9 @@ const APPLY_AGAIN: Duration = Duration::from_secs(1);
 
 /// An attempt that takes longer counts as failing until it ends.
 const APPLY_SLOW: Duration = Duration::from_secs(5);
+
+/// How often a node without a server looks at its pods and peers. Most reconnections take less time.
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether pods on this node have a network, as far as the node itself can tell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +70,8 @@ pub struct DataPathLoop {
     events: Arc<EventRecorder>,
     wanted: watch::Sender<DataPathTarget>,
     applied_revision: watch::Sender<u64>,
+    /// Empty while the node has a server.
+    observations: Mutex<NodeObservations>,
 }
 
 impl DataPathLoop {
@@ -67,7 +82,8 @@ impl DataPathLoop {
         events: Arc<EventRecorder>,
     ) -> DataPathLoop {
         let wanted = watch::Sender::new(DataPathTarget { revision: view.current().revision(), version: 1 });
-        DataPathLoop { view, network, conditions, events, wanted, applied_revision: watch::Sender::new(0) }
+        let applied_revision = watch::Sender::new(0);
+        DataPathLoop { view, network, conditions, events, wanted, applied_revision, observations: Mutex::default() }
     }
 
     /// Asks for the current view to be acknowledged, and to be applied first if its network state `has_changed`.
@@ -155,8 +171,48 @@ impl DataPathLoop {
         }
     }
 
+    /// Has the data path follow the node's own observations whenever it has no server. Runs for as long as the agent does.
+    pub async fn keep_observed(&self, mut connection: watch::Receiver<AgentConnectionState>, statuses: &StatusManager) {
+        let is_connected = |state: &AgentConnectionState| matches!(state, AgentConnectionState::Connected { .. });
+        while connection.wait_for(|state| !is_connected(state)).await.is_ok() {
+            while tokio::time::timeout(OBSERVE_INTERVAL, connection.wait_for(is_connected)).await.is_err() {
+                self.set_observations(self.observe(statuses));
+            }
+            self.set_observations(NodeObservations::default());
+
+            // The session has ended for good, which it reports itself.
+            if connection.has_changed().is_err() {
+                break;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn observe(&self, statuses: &StatusManager) -> NodeObservations {
+        let mut observations = NodeObservations { silent: self.network.silent_ranges(), ..NodeObservations::default() };
+        for report in statuses.latest() {
+            let state = OwnPodState::of(&report.status);
+            observations
+                .own_pods
+                .extend(self.network.addresses(&report.pod).into_iter().map(|address| (address, state)));
+        }
+        observations
+    }
+
+    fn set_observations(&self, new: NodeObservations) {
+        let old = std::mem::replace(&mut *lock(&self.observations), new.clone());
+        if old == new {
+            return;
+        }
+
+        if old.silent != new.silent {
+            tracing::info!(silent = ?new.silent, "the addresses that Services skip without a server have changed");
+        }
+        self.wanted.send_modify(|wanted| wanted.version += 1);
+    }
+
     async fn apply_data_path(&self) -> Result<(), BackendError> {
-        let cluster = self.view.current().network().clone();
+        let cluster = lock(&self.observations).correct(self.view.current().network());
         let mut applying = pin!(self.network.apply(&cluster));
         loop {
             match tokio::time::timeout(APPLY_SLOW, &mut applying).await {

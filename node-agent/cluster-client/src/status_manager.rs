@@ -157,6 +157,11 @@ impl StatusManager {
         lock(&self.inner).latest.get(uid).map(|report| report.status.clone())
     }
 
+    /// The newest report of each pod.
+    pub fn latest(&self) -> Vec<PodStatusReport> {
+        lock(&self.inner).latest.values().cloned().collect()
+    }
+
     /// Whether the newest report says that nothing is left of the pod.
     pub fn is_gone(&self, uid: &str) -> bool {
         lock(&self.inner).latest.get(uid).is_some_and(|report| report.gone)

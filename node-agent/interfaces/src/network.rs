@@ -6,7 +6,7 @@ mod tunnel_mode;
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-use copepod_api::node::ports::NodePortReport;
+use copepod_api::{cidr::IpNet, node::ports::NodePortReport};
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use tokio::sync::watch;
 
@@ -77,6 +77,11 @@ pub trait NetworkBackend: Send + Sync + 'static {
     /// Connects a pod to the network, and returns its addresses. A repeated call returns the same ones.
     async fn attach(&self, pod: &PodNetworkRequest, netns: &Path) -> Result<Vec<IpAddr>, BackendError>;
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError>;
+    /// Detaches a pod that will get another sandbox. It keeps its addresses, because without a server no node could
+    /// learn new ones.
+    async fn disconnect(&self, pod: &PodRef) -> Result<(), BackendError> {
+        self.detach(pod).await
+    }
     /// Keeps the addresses and host ports of a pod that was attached by an earlier agent.
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError>;
     /// The addresses that `attach` has returned for a pod, also to an earlier agent. Empty if they are not known.
@@ -95,6 +100,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     /// future.
     async fn keep(&self, _leader: Arc<dyn PeerRegistry>) {
         std::future::pending().await
+    }
+    /// The addresses of the nodes that have not answered their latest probe, and of their pods.
+    fn silent_ranges(&self) -> Vec<IpNet> {
+        Vec::new()
     }
     /// Waits for the gateway's next `DemandReport`, as JSON; `None` if there never is one. May be cancelled without loss.
     async fn gateway_demand(&self) -> Option<String> {

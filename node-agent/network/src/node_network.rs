@@ -216,15 +216,21 @@ impl NodeNetwork {
         }
     }
 
-    pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
+    /// Removes a pod's link and host ports. Its address stays reserved.
+    pub async fn disconnect(&self, uid: &str) -> Result<(), NetworkError> {
         links::detach(&self.handle, uid).await?;
-        {
-            let mut desired = self.desired.lock().await;
-            if set_host_ports(&mut desired.families, &self.layout, uid, None) {
-                desired.apply_to_kernel().await?;
-            }
-            desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
+
+        let mut desired = self.desired.lock().await;
+        if set_host_ports(&mut desired.families, &self.layout, uid, None) {
+            desired.apply_to_kernel().await?;
         }
+        desired.pods.forget(uid).map_err(|error| NetworkError::io("removing the pod's network settings", error))?;
+        Ok(())
+    }
+
+    /// Disconnects a pod, and releases its address.
+    pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
+        self.disconnect(uid).await?;
         let released = lock(&self.addresses).release(uid);
         if let Some(address) = released.map_err(|error| NetworkError::io("releasing the pod's IP address", error))? {
             self.dns.lock().await.set_search(address, None).await;

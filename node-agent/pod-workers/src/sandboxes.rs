@@ -72,7 +72,7 @@ impl PodSandboxes {
         let made = self.make(pod, &reference, &id, (attempt, accepted_at)).await;
         if made.is_err() {
             // Removes what a failed attempt has left, because that would break the next one.
-            let _ = self.network.detach(&reference).await;
+            let _ = self.network.disconnect(&reference).await;
             let _ = self.runtime.remove_sandbox(&id).await;
         }
         made
@@ -156,15 +156,27 @@ impl PodSandboxes {
         }
     }
 
-    /// Removes sandboxes with everything that belongs to their containers.
+    /// Removes the sandboxes of a pod that will run again. The pod keeps its addresses.
+    pub async fn discard(&self, pod: &PodRef, ids: &BTreeSet<String>, containers: &[String]) -> Result<(), String> {
+        self.remove_from_runtime(ids, containers).await?;
+        self.network.disconnect(pod).await.map_err(|error| format!("network: {error}"))
+    }
+
+    /// Removes the sandboxes of a pod that has ended, and releases its addresses.
     pub async fn remove(&self, pod: &PodRef, ids: &BTreeSet<String>, containers: &[String]) -> Result<(), String> {
+        self.remove_from_runtime(ids, containers).await?;
+        self.network.detach(pod).await.map_err(|error| format!("network: {error}"))
+    }
+
+    /// Removes sandboxes with everything that belongs to their containers.
+    async fn remove_from_runtime(&self, ids: &BTreeSet<String>, containers: &[String]) -> Result<(), String> {
         for id in ids {
             self.runtime.remove_sandbox(id).await.map_err(|error| format!("sandbox {id}: {error}"))?;
         }
         for id in containers {
             self.images.release(id).await.map_err(|error| format!("root file system of {id}: {error}"))?;
         }
-        self.network.detach(pod).await.map_err(|error| format!("network: {error}"))
+        Ok(())
     }
 }
 

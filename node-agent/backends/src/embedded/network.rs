@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    cidr::AddedRanges,
+    cidr::{AddedRanges, IpNet},
     compose,
     json::set_field,
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
@@ -358,6 +358,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
     }
 
+    async fn disconnect(&self, pod: &PodRef) -> Result<(), BackendError> {
+        if !self.connects_pods {
+            return Ok(());
+        }
+        self.node.disconnect(&pod.uid).await.map_err(failure)
+    }
+
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
         match addresses.first().filter(|_| self.connects_pods) {
             Some(IpAddr::V4(address)) => {
@@ -473,7 +480,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         };
         let survey = async {
             if self.probe_mtu.is_some() {
-                self.survey.keep(&self.node, leader, || self.mesh.fault()).await;
+                let has_server = || matches!(*self.connection_state.borrow(), AgentConnectionState::Connected { .. });
+                self.survey.keep(&self.node, leader, has_server, || self.mesh.fault()).await;
             }
         };
 
@@ -481,6 +489,10 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         let reports = self.node.watch_routing(|| changed.notify_one());
         let repairs = self.repair_routing(&changed);
         tokio::join!(self.node.keep(), reports, repairs, self.announcer.run(), self.watch_ports(), follow, survey);
+    }
+
+    fn silent_ranges(&self) -> Vec<IpNet> {
+        self.survey.silent_ranges(&self.layout)
     }
 
     async fn gateway_demand(&self) -> Option<String> {

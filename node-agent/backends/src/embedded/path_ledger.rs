@@ -1,7 +1,7 @@
 //! Decides which paths to other nodes are probed in each round, and what follows from the results.
 //!
 //! It counts probes and knows no clock: a node that stalls loses one round, however long that takes. Only failures of
-//! peers that are alive are recorded. A round has the same few probes in a cluster of any size, so in a large one a
+//! peers that are alive are counted. A round has the same few probes in a cluster of any size, so in a large one a
 //! single broken pair is found late. A node whose own link is at fault finds that within its first rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,8 @@ const PLAIN_MAX: usize = 4;
 const STANDBY_MAX: usize = 4;
 const FAILING_MAX: usize = FALLBACKS_MAX + 4;
 
-/// The least number of rounds between two probes of a path that works.
+/// The least number of rounds between two probes of a path that works. Without a server there is no pause, and
+/// encrypted paths share the probes of plain ones.
 const PLAIN_PAUSE: u64 = 3;
 const ENCRYPTED_PAUSE: u64 = 15;
 
@@ -76,6 +77,8 @@ struct PeerRecord {
     in_use: PathRecord,
     standby: PathRecord,
     is_down: bool,
+    /// Whether the latest probe of the path in use got no answer at all. This needs no leader's verdict.
+    is_silent: bool,
     is_on_standby: bool,
     /// How often it has come to be.
     n_fallbacks: u32,
@@ -121,6 +124,7 @@ impl PathLedger {
         &mut self,
         peers: &'a [SurveyedPeer],
         fallbacks: &BTreeSet<String>,
+        has_server: bool,
     ) -> Vec<(&'a SurveyedPeer, PathRole)> {
         self.round += 1;
         self.follow(peers, fallbacks);
@@ -136,6 +140,7 @@ impl PathLedger {
                 _ if record.in_use.n_failures > 0 || has_switched => {
                     failing.push((Some(u64::from(u32::MAX - record.in_use.n_failures)), peer, PathRole::InUse));
                 }
+                _ if !has_server => plain.push(probe),
                 true if is_due(ENCRYPTED_PAUSE) => encrypted.push(probe),
                 false if is_due(PLAIN_PAUSE) => plain.push(probe),
                 _ => {}
@@ -182,6 +187,17 @@ impl PathLedger {
                 record.given_up_until = self.round + GIVEN_UP_FOR;
             }
         }
+    }
+
+    /// Records whether a peer has answered, whatever the reason.
+    pub fn record_answer(&mut self, peer: &str, role: PathRole, measured: PathMeasurement) {
+        if let Some(record) = self.peers.get_mut(peer).filter(|_| role == PathRole::InUse) {
+            record.is_silent = measured.ipv4 == PathProbeResult::Silent;
+        }
+    }
+
+    pub fn is_silent(&self, peer: &str) -> bool {
+        self.peers.get(peer).is_some_and(|record| record.is_silent)
     }
 
     /// Records a success, or a failure of a peer that is alive. Returns whether a plain path in use has just begun to fail.

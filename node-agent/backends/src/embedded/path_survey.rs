@@ -3,6 +3,8 @@
 //! A node cannot tell a dead peer from a broken path, so it asks the leader about each peer that is silent. If a plain
 //! path keeps failing (`path_ledger`), the leader adds the peer to this node's annotation, and both nodes turn to
 //! WireGuard when they see that. Peers of version 0.2.0 take no part, and are never judged.
+//!
+//! Without a server, the probes are all that a node knows of its peers, so it sends them more often.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,10 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, can_fall_back, falls_back, is_encrypted};
+use copepod_api::{
+    cidr::IpNet,
+    node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, can_fall_back, falls_back, is_encrypted},
+};
 use copepod_base::lock;
 use copepod_interfaces::{MeshNode, PeerRegistry, PodCidrRoutes};
-use copepod_network::{NetworkCondition, NodeNetwork, PathMeasurement, PathProbeTarget};
+use copepod_network::{NetworkCondition, NetworkLayout, NodeNetwork, PathMeasurement, PathProbeTarget};
 use tokio::time::MissedTickBehavior;
 
 use super::{
@@ -79,6 +84,20 @@ impl PathSurvey {
         lock(&self.ledger).is_down(peer)
     }
 
+    /// The addresses of the peers that have not answered their latest probe, and of their pods.
+    pub fn silent_ranges(&self, layout: &NetworkLayout) -> Vec<IpNet> {
+        let nodes = lock(&self.nodes).clone();
+        let ledger = lock(&self.ledger);
+
+        let mut ranges = Vec::new();
+        for (pods, node) in nodes.mesh.iter().filter(|(_, node)| ledger.is_silent(&node.name)) {
+            ranges.push(IpNet::V4(*pods));
+            ranges.extend(layout.added.ipv6_pods.map(|all| IpNet::V6(all.range(*pods))));
+            ranges.extend(node.addresses().map(IpNet::from));
+        }
+        ranges
+    }
+
     /// What is wrong with the paths that have failed for long.
     pub fn problem(&self) -> Option<String> {
         path_faults::describe(&lock(&self.ledger).unreachable())
@@ -89,6 +108,7 @@ impl PathSurvey {
         &self,
         network: &NodeNetwork,
         leader: Arc<dyn PeerRegistry>,
+        has_server: impl Fn() -> bool,
         mesh_fault: impl Fn() -> Option<String>,
     ) {
         let leader = self.leader.get_or_init(|| leader);
@@ -101,7 +121,8 @@ impl PathSurvey {
             let Some((own, mut peers)) = peers_of(&nodes) else { continue };
             peers.retain(is_judged);
             let published = &own.info.fallbacks;
-            let has_new_failure = self.probe_round(network, &peers, published).await;
+            let due = lock(&self.ledger).begin_round(&peers, published, has_server());
+            let has_new_failure = self.probe_round(network, due).await;
             if has_new_failure && doubted.is_none_or(|at| at.elapsed() >= DOUBT_PAUSE) {
                 doubted = Some(Instant::now());
                 network.doubt_routes();
@@ -115,13 +136,13 @@ impl PathSurvey {
     }
 
     /// Returns whether a plain path has begun to fail.
-    async fn probe_round(&self, network: &NodeNetwork, peers: &[SurveyedPeer], fallbacks: &BTreeSet<String>) -> bool {
-        let due = lock(&self.ledger).begin_round(peers, fallbacks);
+    async fn probe_round(&self, network: &NodeNetwork, due: Vec<(&SurveyedPeer, PathRole)>) -> bool {
         let (measured, alive) = self.measure(network, &due).await;
         let mut ledger = lock(&self.ledger);
         let mut has_new_failure = false;
         for ((peer, role), measured) in due.into_iter().zip(measured) {
             let Some(measured) = measured else { continue };
+            ledger.record_answer(&peer.name, role, measured);
             match alive.as_ref().map(|alive| alive.contains(&peer.name)) {
                 is_alive if measured.works() || is_alive == Some(true) => {
                     has_new_failure |= ledger.record(&peer.name, role, measured);

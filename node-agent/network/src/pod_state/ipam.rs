@@ -1,4 +1,5 @@
-//! The addresses of pods: one file per pod, so that a restarted agent gives no address twice.
+//! The addresses of pods: one file per pod, so that a restarted agent gives no address twice, and a pod keeps its
+//! address across a reboot.
 
 use std::{
     collections::BTreeMap,

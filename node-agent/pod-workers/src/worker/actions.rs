@@ -100,7 +100,7 @@ impl PodWorker {
         let (parts, pod_ref) = (self.parts.clone(), self.pod_ref.clone());
         let (ids, containers) = (self.sandboxes.clone(), self.container_ids());
         self.carry_out(key, async move {
-            let removed = parts.sandboxes.remove(&pod_ref, &ids, &containers).await;
+            let removed = parts.sandboxes.discard(&pod_ref, &ids, &containers).await;
             PodActionOutcome::SandboxRemoved(removed)
         });
     }

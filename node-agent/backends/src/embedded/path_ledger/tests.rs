@@ -36,7 +36,7 @@ impl Scene {
 
     fn play(&mut self, n_rounds: u32, state: impl Fn(&str) -> Peer) {
         for _ in 0..n_rounds {
-            let probes = self.ledger.begin_round(&self.peers, &self.published);
+            let probes = self.ledger.begin_round(&self.peers, &self.published, true);
             self.most_probes = self.most_probes.max(probes.len());
             for (peer, role) in probes {
                 let is_plain = role == PathRole::Standby || !peer.is_encrypted;
@@ -139,4 +139,28 @@ fn every_peer_gets_its_turn_and_a_deleted_one_is_forgotten() {
     scene.peers.pop();
     scene.play(1, |_| Peer::Well);
     assert_eq!(scene.verdict(), ["", ""]);
+}
+
+#[test]
+fn without_a_server_one_round_shows_which_peers_are_silent() {
+    for is_encrypted in [false, true] {
+        let mut scene = Scene::new(4);
+        scene.play(20, |_| Peer::Well);
+        scene.peers.iter_mut().for_each(|peer| peer.is_encrypted = is_encrypted);
+        let kind = if is_encrypted { PodPathKind::Wireguard } else { PodPathKind::Routed };
+
+        for dead in ["", "n3", "n0", ""] {
+            for (peer, role) in scene.ledger.begin_round(&scene.peers, &scene.published, false) {
+                let ipv4 = if peer.name == dead { PathProbeResult::Silent } else { PathProbeResult::Answered };
+                let measured = PathMeasurement { kind, ipv4, ipv6: None };
+                scene.ledger.record_answer(&peer.name, role, measured);
+                if measured.works() {
+                    scene.ledger.record(&peer.name, role, measured);
+                }
+            }
+
+            let names = scene.peers.iter().map(|peer| peer.name.as_str());
+            assert_eq!(names.filter(|name| scene.ledger.is_silent(name)).collect::<String>(), dead);
+        }
+    }
 }
