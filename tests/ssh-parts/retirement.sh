@@ -8,7 +8,8 @@ has_said pod/web- pod/orders-
 make_leader m1
 
 is_refused copepod uninstall --ssh root@m1
-has_said "drain node/m1" "remove server/m1" "the DNS record of $site points to this machine" "nothing was changed"
+has_said "drain node/m1" "withdraw the address of node/m1" "remove server/m1" "nothing was changed"
+has_said "the DNS record of $site points to this machine"
 point_name "$site" m2
 
 : > visiting

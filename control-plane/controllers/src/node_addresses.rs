@@ -7,6 +7,7 @@ use copepod_api::{
     NodeReadiness, Object, cidr, k8s_openapi::api::discovery::v1::EndpointSlice, node::ports::PORTS_ANNOTATION,
     resource,
 };
+use copepod_gateways::withdrawal::WITHDRAWAL_ANNOTATION;
 use copepod_store::{View, WatchEvent};
 use serde::Deserialize;
 
@@ -48,7 +49,8 @@ pub fn affects(event: &WatchEvent) -> bool {
     if confirms(before) != confirms(now) || changes_provider {
         return true;
     }
-    let listed = |node: Option<&Object>| node.filter(|node| is_listed(node)).map(public_addresses);
+    let listed =
+        |node: Option<&Object>| node.filter(|it| is_listed(it)).map(|it| (public_addresses(it), is_withdrawn(it)));
     listed(before) != listed(now)
 }
 
@@ -71,6 +73,11 @@ pub fn is_excluded(node: &Object) -> bool {
 
 pub fn is_listed(node: &Object) -> bool {
     is_in_use(node) && !is_excluded(node)
+}
+
+/// Whether a reboot or a retirement has withdrawn the node's addresses. The node still serves at them.
+fn is_withdrawn(node: &Object) -> bool {
+    node.meta.annotations.contains_key(WITHDRAWAL_ANNOTATION)
 }
 
 fn is_in_use(node: &Object) -> bool {
@@ -163,5 +170,17 @@ fn first_listed(view: &View, is_meant: impl Fn(&Object) -> bool) -> Vec<&Object>
 pub fn addresses_of(nodes: &[&Object]) -> Vec<String> {
     let mut addresses: Vec<String> = nodes.iter().flat_map(|node| public_addresses(node)).collect();
     addresses.sort_by(|one, other| (one.contains(':'), one).cmp(&(other.contains(':'), other)));
+    addresses
+}
+
+/// The same without withdrawn addresses, unless they are the last ones of their family.
+pub fn published_addresses(nodes: &[&Object]) -> Vec<String> {
+    let staying: Vec<&Object> = nodes.iter().copied().filter(|node| !is_withdrawn(node)).collect();
+    let staying = addresses_of(&staying);
+
+    let mut addresses = addresses_of(nodes);
+    addresses.retain(|address| {
+        staying.contains(address) || staying.iter().all(|it| it.contains(':') != address.contains(':'))
+    });
     addresses
 }

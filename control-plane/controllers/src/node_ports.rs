@@ -48,7 +48,7 @@ impl PortSurvey<'_> {
                 || answer.n_served > 0 && !self.needs_all && (answer.n_taken == 0 || !has_free_node)
                 || answer.n_taken < self.ports.len() && is_listed()
         };
-        node_addresses::addresses_of(&nodes.iter().copied().filter(serves).collect::<Vec<_>>())
+        node_addresses::published_addresses(&nodes.iter().copied().filter(serves).collect::<Vec<_>>())
     }
 
     /// The names of the nodes that have neither confirmed nor declined some port.

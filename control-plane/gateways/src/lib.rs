@@ -36,6 +36,7 @@ pub mod route_rules;
 pub mod settings;
 pub mod shared_limits;
 mod table;
+pub mod withdrawal;
 
 #[cfg(test)]
 mod tests;

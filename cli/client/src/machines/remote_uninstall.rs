@@ -4,6 +4,7 @@
 //! and takes the step that follows from that (`steps.rs`), so a repeated run continues an interrupted one. The machine's
 //! files are deleted last, because they identify its node and its server.
 
+mod addresses;
 mod data;
 mod identity;
 mod observe;
@@ -45,7 +46,7 @@ use crate::{
 /// How long the cluster may take to show the effect of a step, or to answer again after a change of leader.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the command waits for the next copy to arrive, or for the pods of DaemonSets to exit.
+/// How long the command waits for the next copy to arrive, for DNS records to expire, or for the pods of DaemonSets to exit.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 const UNREACHABLE_ADVICE: &str = "if the machine is gone for good, run whichever of these apply: `copepod volume promote \
@@ -219,8 +220,11 @@ impl Retirement<'_> {
         &self,
         previous: Option<&RetirementStep>,
     ) -> CliResult<(RetirementStep, RetirementObservation)> {
-        let is_slow = matches!(previous, Some(RetirementStep::AwaitCopies(_) | RetirementStep::StopDaemonPods));
-        let timeout = if is_slow { PROGRESS_TIMEOUT } else { SETTLE_TIMEOUT };
+        let timeout = match previous {
+            Some(RetirementStep::AwaitCopies(_) | RetirementStep::StopDaemonPods) => PROGRESS_TIMEOUT,
+            Some(RetirementStep::WithdrawAddress) => PROGRESS_TIMEOUT + SETTLE_TIMEOUT,
+            _ => SETTLE_TIMEOUT,
+        };
         let look = async |_: &Client| self.next_step().await.map_err(|it| it.caused_by(FailureCause::Unavailable));
 
         let mut wait = Wait::retrying(&self.route.client, SETTLE_TIMEOUT);
@@ -256,6 +260,9 @@ impl Retirement<'_> {
             RetirementStep::AwaitCopies(copies) => {
                 eprintln!("waiting until other nodes have {}", plain(&copies.join(", ")));
                 Ok(())
+            }
+            RetirementStep::WithdrawAddress => {
+                addresses::withdraw(&client, text_at(node, "metadata.name"), observed.state.withdrawal()).await
             }
             RetirementStep::StopDaemonPods => taint(&client, text_at(node, "metadata.name")).await,
             RetirementStep::DeleteNode => delete_node(&client, node).await,

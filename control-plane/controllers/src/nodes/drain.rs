@@ -30,6 +30,7 @@ use copepod_api::{
     drain::{self, DrainState, DrainStatus, REQUEST_ANNOTATION, STATUS_ANNOTATION},
     resource::{DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
 };
+use copepod_gateways::withdrawal::WITHDRAWAL_ANNOTATION;
 use copepod_problems::RebootRecord;
 use copepod_store::{CollectionIndex, View, WatchEvent};
 use serde_json::json;
@@ -154,7 +155,7 @@ fn reconcile_node(view: &View, node: &Object) -> Plan {
     let status = DrainStatus::current(&node.meta).filter(|_| is_cordoned);
 
     if has_annotations(node) && !(is_cordoned && drain::is_requested(&node.meta)) {
-        let annotations = json!({REQUEST_ANNOTATION: null, STATUS_ANNOTATION: null});
+        let annotations = json!({REQUEST_ANNOTATION: null, STATUS_ANNOTATION: null, WITHDRAWAL_ANNOTATION: null});
         plan.push(requests::patch(&user(), node, json!({"metadata": {"annotations": annotations}})));
     }
 
@@ -186,7 +187,8 @@ fn reconcile_node(view: &View, node: &Object) -> Plan {
 }
 
 fn has_annotations(node: &Object) -> bool {
-    drain::is_requested(&node.meta) || node.meta.annotations.contains_key(STATUS_ANNOTATION)
+    let has = |key| node.meta.annotations.contains_key(key);
+    drain::is_requested(&node.meta) || has(STATUS_ANNOTATION) || has(WITHDRAWAL_ANNOTATION)
 }
 
 pub fn has_cordon_taint(node: &Object) -> bool {

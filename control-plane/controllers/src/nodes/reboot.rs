@@ -4,7 +4,7 @@
 //! before the first order, and any leader repeats the order for as long as the agent reports that ID. Each change of
 //! the Node is in one transaction with the change of the phase.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use copepod_api::{
     ClusterLevel, Key, NodeReadiness, Object, Plan, Request, Timestamp, User,
@@ -13,6 +13,7 @@ use copepod_api::{
     reboots::{BootReport, RebootAbility, RebootOutcome, RebootPhase, RollingReboot},
     resource::NODES,
 };
+use copepod_gateways::withdrawal::{self, PublishedSite, WITHDRAWAL_ANNOTATION};
 use copepod_problems::RebootRecord;
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -22,6 +23,7 @@ use super::drain::{
     workload::{self, Replacer, WorkloadPods},
 };
 use crate::{
+    node_addresses,
     requests::{self, ControllerEvent},
     time,
     workloads::pod_moves,
@@ -35,6 +37,8 @@ const OLD_RUNS_KEY: &str = "rebootOldRuns";
 const STATUS_DELAY_SECONDS: i64 = 5;
 
 const WAITING_FOR_JOBS: &str = "waiting for running Jobs to finish";
+
+const WAITING_FOR_DNS: &str = "waiting for the DNS records of its address to expire";
 
 const CONTROLLER_USER: &str = "system:controller:reboot-controller";
 
@@ -129,10 +133,10 @@ fn store_with_runs(
     Some(requests::patch(&User::system(ClusterLevel::WRITER), config_map(view)?, patch))
 }
 
-/// The merge patch of a Node that ends its drain, and restores its previous cordon.
+/// The merge patch of a Node that ends its drain, publishes its addresses again, and restores its previous cordon.
 pub fn release_patch(was_cordoned: bool) -> Value {
     json!({
-        "metadata": {"annotations": {REQUEST_ANNOTATION: null}},
+        "metadata": {"annotations": {REQUEST_ANNOTATION: null, WITHDRAWAL_ANNOTATION: null}},
         "spec": {"unschedulable": was_cordoned.then_some(true)},
     })
 }
@@ -260,8 +264,32 @@ impl Turn<'_> {
             return self.await_jobs();
         }
 
-        self.patch_node(self.reboot.request.drain().to_patch());
+        // The addresses are withdrawn first, so that their DNS records expire during the drain.
+        let mut patch = self.reboot.request.drain().to_patch();
+        let until = withdrawal::annotation(self.withdrawal_duration(), self.now);
+        set_field(&mut patch, ["metadata", "annotations", WITHDRAWAL_ANNOTATION], json!(until));
+        self.patch_node(patch);
         self.enter(RebootPhase::Draining, "draining");
+    }
+
+    fn withdrawal_duration(&self) -> Duration {
+        let mut sites: Vec<PublishedSite> = Vec::new();
+        for resource in withdrawal::site_resources() {
+            sites.extend(self.view.objects(&resource, None).filter_map(|object| object.part().ok()));
+        }
+
+        let timeout = Duration::from_secs(self.reboot.request.timeout_seconds.into());
+        withdrawal::duration(&sites, &node_addresses::addresses_of(&[self.node])).unwrap_or_default().min(timeout)
+    }
+
+    fn await_withdrawal(&mut self) {
+        let until = self.node.meta.annotations.get(WITHDRAWAL_ANNOTATION).unwrap_or_default();
+        let left = withdrawal::time_left(until, self.now);
+        if left.is_zero() {
+            self.enter(RebootPhase::Drained, "preparing to reboot");
+        } else if left > withdrawal::STATUS_DELAY {
+            self.enter(RebootPhase::Draining, WAITING_FOR_DNS);
+        }
     }
 
     /// Lets Jobs finish on a node that is not drained.
@@ -276,7 +304,7 @@ impl Turn<'_> {
     fn follow_drain(&mut self) {
         let Some(status) = DrainStatus::current(&self.node.meta) else { return };
         match &status.state {
-            DrainState::Drained => self.enter(RebootPhase::Drained, "preparing to reboot"),
+            DrainState::Drained => self.await_withdrawal(),
             DrainState::Failed { message, .. } => self.reboot.stop(format!("its drain has failed: {message}")),
             _ if status.is_waiting_for_jobs() => self.enter(RebootPhase::Draining, WAITING_FOR_JOBS),
             _ => self.enter(RebootPhase::Draining, "draining"),

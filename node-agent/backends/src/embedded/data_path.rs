@@ -187,7 +187,7 @@ impl DataPathCompiler {
 
     fn within_limits<'a>(&self, key: &str, cluster: &'a ClusterNetworkState) -> Option<Cow<'a, v1::Service>> {
         let service = cluster.services.get(key).filter(|_| !self.costs.excess().contains_key(key))?;
-        Some(with_offer(service, &self.node, &self.own_addresses))
+        Some(with_offer(service, &self.node, self.own_addresses.iter().chain(&self.external_address)))
     }
 
     fn update_service(&mut self, key: Arc<str>, cluster: &ClusterNetworkState, changes: &mut DataPathChanges) {

@@ -1,4 +1,10 @@
-//! Nodes in networks that do not route pod addresses, and load balancers in front of nodes.
+//! Nodes in networks that do not route pod addresses, load balancers in front of nodes, and Services without a server.
+
+use std::{
+    collections::BTreeSet,
+    io::{BufRead, BufReader},
+    process::Stdio,
+};
 
 use crate::cluster::harness::{LabCluster, fetch, hello_manifest, run, string};
 
@@ -77,4 +83,77 @@ fn requests_stay_in_their_zone_while_it_has_pods() {
         cluster.kubectl(&format!("label node n3 --overwrite topology.kubernetes.io/zone={zone}"));
         cluster.until(&format!("{expected:?} answer in the zone {zone}"), || answering(&cluster, "n3") == expected);
     }
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn without_a_server_a_service_skips_a_dead_node_and_finds_its_pods_after_a_reboot() {
+    // A node behind NAT is reached through WireGuard.
+    for flags in [&[][..], &["--nat", "1"]] {
+        let cluster = LabCluster::up_with(1, 2, flags);
+        cluster.apply(&hello_manifest(2, "hello"));
+        cluster.until_ready("hello", 2);
+
+        let address = format!("{}:30080", cluster.node_address("n1"));
+        let until_all_answers_come_from = |nodes: &[&str]| {
+            cluster.until(&format!("all requests are answered by {nodes:?}"), || {
+                let answers: Result<BTreeSet<String>, _> = (0..30).map(|_| fetch(&address, "/")).collect();
+                answers.is_ok_and(|answers| {
+                    answers.len() == nodes.len() && nodes.iter().all(|node| answers.iter().any(|it| it.ends_with(node)))
+                })
+            });
+        };
+        until_all_answers_come_from(&["n1", "n2"]);
+
+        cluster.ok(&["lab", "stop", "s1"]);
+        cluster.ok(&["lab", "stop", "n2"]);
+        until_all_answers_come_from(&["n1"]);
+
+        cluster.ok(&["lab", "stop", "n1"]);
+        cluster.ok(&["lab", "heal", "n1"]);
+        until_all_answers_come_from(&["n1"]);
+
+        cluster.ok(&["lab", "heal", "n2"]);
+        cluster.ok(&["lab", "heal", "s1"]);
+        cluster.until("the server answers", || cluster.try_run(&["get", "nodes"]).status.success());
+        cluster.ok(&["scale", "deployment/hello", "--replicas", "0"]);
+        cluster.until("the pods are gone", || cluster.pods("hello").is_empty());
+        cluster.ok(&["scale", "deployment/hello", "--replicas", "2"]);
+        until_all_answers_come_from(&["n1", "n2"]);
+    }
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_reboot_withdraws_an_address_that_still_answers() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.apply(&hello_manifest(1, "hello").replace("type: NodePort", "type: LoadBalancer"));
+    cluster.until_ready("hello", 1);
+
+    let [staying, leaving] = ["n1", "n2"].map(|node| cluster.node_address(node));
+    let until_listed = |addresses: &[&String]| {
+        cluster.until(&format!("the Service lists {addresses:?}"), || {
+            let service = cluster.get(&["service", "hello"]);
+            let entries = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+            entries.map(|entry| string(&entry["ip"])).eq(addresses.iter().copied().cloned())
+        });
+    };
+    until_listed(&[&staying, &leaving]);
+
+    cluster.ok(&["annotate", "service", "hello", "external-dns.kubernetes.io/ttl=9m"]);
+    let mut reboot = cluster.command(&["reboot", "n2", "--yes"]);
+    let mut client = reboot.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut progress = BufReader::new(client.stderr.take().expect("piped")).lines().map_while(Result::ok);
+    assert!(progress.any(|line| line.contains("waiting for the DNS records")));
+    until_listed(&[&staying]);
+    fetch(&format!("{leaving}:80"), "/").expect("the withdrawn address answers");
+
+    cluster.ok(&["reboot", "--cancel"]);
+    client.wait().expect("it ends");
+    until_listed(&[&staying, &leaving]);
+    assert!(!cluster.log("n2").contains("to simulate a reboot"));
+
+    cluster.ok(&["annotate", "service", "hello", "external-dns.kubernetes.io/ttl-"]);
+    cluster.ok(&["reboot", "n2", "--yes"]);
+    until_listed(&[&staying, &leaving]);
 }

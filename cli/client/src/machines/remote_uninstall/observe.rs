@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
+    addresses,
     data::DataOnMachine,
     identity::RetiringMachine,
     steps::{EvacuationPhase, RetirementState, RetiringNode, RetiringServer},
@@ -96,6 +97,7 @@ impl RetirementObservation {
             name: name.to_owned(),
             is_ready: is_ready(node),
             drain: drain_phase(node, has_volumes)?,
+            withdrawal: addresses::remaining_withdrawal(client, node).await?,
             has_daemon_pods: self.pods.iter().any(is_stopped_by_taint),
         });
         Ok(())

@@ -2,7 +2,9 @@
 //!
 //! The node leaves before the server, so its volumes move while the cluster still has all of its votes.
 
-use super::data::DataOnMachine;
+use std::time::Duration;
+
+use super::{addresses, data::DataOnMachine};
 use crate::{
     cluster::quorum::{self, VoterState},
     error::{CliError, CliResult},
@@ -27,6 +29,8 @@ pub struct RetiringNode {
     pub name: String,
     pub is_ready: bool,
     pub drain: EvacuationPhase,
+    /// How long the withdrawal of its address will take, unless it is over or needless.
+    pub withdrawal: Option<Duration>,
     /// Whether it has pods of DaemonSets that a taint would stop.
     pub has_daemon_pods: bool,
 }
@@ -50,6 +54,7 @@ pub struct RetiringServer {
 pub enum RetirementStep {
     Drain,
     AwaitCopies(Vec<String>),
+    WithdrawAddress,
     StopDaemonPods,
     DeleteNode,
     /// A leader hands over to another server before it is removed.
@@ -88,6 +93,9 @@ pub fn remaining(state: &RetirementState, keeps_data: bool) -> CliResult<Vec<Ret
             steps.push(RetirementStep::AwaitCopies(copies));
         }
 
+        if node.withdrawal.is_some() {
+            steps.push(RetirementStep::WithdrawAddress);
+        }
         if node.has_daemon_pods {
             steps.push(RetirementStep::StopDaemonPods);
         }
@@ -105,6 +113,10 @@ impl RetirementState {
         self.server.is_some() && self.other_servers.is_empty() && self.n_other_nodes == 0
     }
 
+    pub fn withdrawal(&self) -> Duration {
+        self.node.as_ref().and_then(|node| node.withdrawal).unwrap_or_default()
+    }
+
     fn node_name(&self) -> &str {
         self.node.as_ref().map_or("", |node| &node.name)
     }
@@ -116,6 +128,10 @@ impl RetirementStep {
         match self {
             Self::Drain => format!("drain node/{node}, and move its local volumes"),
             Self::AwaitCopies(copies) => format!("wait until other nodes have {}", copies.join(", ")),
+            Self::WithdrawAddress => {
+                let wait = addresses::describe_wait(state.withdrawal());
+                format!("withdraw the address of node/{node} from Ingresses, Gateways and Services{wait}")
+            }
             Self::StopDaemonPods => format!("stop the pods of DaemonSets on node/{node}"),
             Self::DeleteNode => format!("delete node/{node}"),
             Self::RemoveServer(name) => {
@@ -134,7 +150,9 @@ impl RetirementStep {
         let hint = match self {
             Self::Drain => "`copepod volume list` shows which volumes are still on the node".to_owned(),
             Self::AwaitCopies(_) => "check that the other nodes have room; --keep-data waits for no standby".to_owned(),
-            Self::StopDaemonPods | Self::DeleteNode => format!("see `copepod describe node {}`", state.node_name()),
+            Self::WithdrawAddress | Self::StopDaemonPods | Self::DeleteNode => {
+                format!("see `copepod describe node {}`", state.node_name())
+            }
             Self::RemoveServer(_) | Self::Uninstall => "see `copepod server list`".to_owned(),
         };
         CliError::new(format!("this step has not finished in time: {}", self.describe(state, false))).hint(hint)
@@ -200,7 +218,13 @@ mod tests {
     fn machine(others: &[VoterState]) -> RetirementState {
         let drain = EvacuationPhase::Needed;
         RetirementState {
-            node: Some(RetiringNode { name: "m1".into(), is_ready: true, drain, has_daemon_pods: false }),
+            node: Some(RetiringNode {
+                name: "m1".into(),
+                is_ready: true,
+                drain,
+                withdrawal: None,
+                has_daemon_pods: false,
+            }),
             server: Some(RetiringServer { name: "m1".into(), is_leader: true, vote: Some(Ready) }),
             n_other_nodes: others.len(),
             cordoned_targets: Vec::new(),
@@ -219,14 +243,16 @@ mod tests {
         let mut state = machine(&[Ready, Ready]);
         state.data.awaited_images.push("web".into());
         state.node.as_mut().unwrap().has_daemon_pods = true;
+        state.node.as_mut().unwrap().withdrawal = Some(Duration::ZERO);
         let copies = AwaitCopies(vec!["web".into()]);
-        let all = [Drain, copies, StopDaemonPods, DeleteNode, RemoveServer("m1".into()), Uninstall];
+        let all = [Drain, copies, WithdrawAddress, StopDaemonPods, DeleteNode, RemoveServer("m1".into()), Uninstall];
 
         for (index, step) in all.iter().enumerate() {
             assert_eq!(remaining(&state, false).unwrap(), &all[index..]);
             match step {
                 Drain => state.node.as_mut().unwrap().drain = EvacuationPhase::Done,
                 AwaitCopies(_) => state.data.awaited_images.clear(),
+                WithdrawAddress => state.node.as_mut().unwrap().withdrawal = None,
                 StopDaemonPods => state.node.as_mut().unwrap().has_daemon_pods = false,
                 DeleteNode => state.node = None,
                 RemoveServer(_) | Uninstall => state.server = None,

@@ -110,7 +110,8 @@ async fn of_addresses(client: &Client, machine: &RetiringMachine, node: &Value) 
     for (host, addresses) in hosts.iter().zip(join_all(hosts.iter().copied().map(resolve)).await) {
         for address in addresses.intersection(&own) {
             warnings.push(format!(
-                "the DNS record of {host} points to this machine ({address}); change it first, and wait for its TTL"
+                "the DNS record of {host} points to this machine ({address}); unless external-dns manages it, change it \
+                 first, and wait for its TTL"
             ));
         }
     }
@@ -118,7 +119,10 @@ async fn of_addresses(client: &Client, machine: &RetiringMachine, node: &Value) 
     let entries = ingresses.iter().chain(&services).flat_map(|site| list_at(site, "status.loadBalancer.ingress"));
     let published: BTreeSet<IpAddr> = entries.filter_map(|entry| text_at(entry, "ip").parse().ok()).collect();
     for address in published.intersection(&own) {
-        warnings.push(format!("the published address {address} stops serving; remove it from DNS and load balancers"));
+        warnings.push(format!(
+            "the published address {address} stops serving; remove it from load balancers, and from DNS unless \
+             external-dns manages it"
+        ));
     }
     Ok(warnings)
 }

@@ -1,6 +1,7 @@
 //! Services at addresses of nodes, and at addresses from pools.
 
 use copepod_api::{address_pools::ANNOUNCED_BY, node::cloud_provider::PROVIDED_NODE_IP, resource};
+use copepod_gateways::withdrawal::WITHDRAWAL_ANNOTATION;
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
@@ -63,6 +64,23 @@ fn a_balanced_service_is_at_the_addresses_of_nodes() {
     assert_snapshot!(look(&mut world, "web"), @"[192.0.2.2]");
     world.edit("services default/web", |service| service["spec"]["type"] = json!("ClusterIP"));
     assert_snapshot!(look(&mut world, "web"), @"[]");
+}
+
+#[test]
+fn a_withdrawn_address_is_listed_only_if_it_is_the_last() {
+    let mut world = world(2, &[("web", 80)]);
+    look(&mut world, "web");
+    let mut change = |node: &str, field: &str, key: &str, value: Value| {
+        assert!(!world.woken(&CONTROLLER, node, |node| node[field][key] = value).is_empty());
+        look(&mut world, "web")
+    };
+
+    let withdrawn = json!({WITHDRAWAL_ANNOTATION: ""});
+    let ready = |status| json!([{"type": "Ready", "status": status}]);
+    assert_eq!(change("nodes n1", "metadata", "annotations", withdrawn), "[192.0.2.2]");
+    assert_eq!(change("nodes n2", "status", "conditions", ready("Unknown")), "[192.0.2.1]");
+    assert_eq!(change("nodes n2", "status", "conditions", ready("True")), "[192.0.2.2]");
+    assert_eq!(change("nodes n1", "metadata", "annotations", json!({})), "[192.0.2.1 192.0.2.2]");
 }
 
 #[test]

@@ -41,15 +41,20 @@ fn offered_ports(service: &v1::Service, node: &str) -> Option<PortSet> {
     PortClaim::of(service, PORTS_HELD).filter(|held| held.scope == ClaimScope::Nodes).map(|held| held.ports)
 }
 
-/// A Service that is offered to this node is served at its addresses before its status lists them.
-pub fn with_offer<'a>(service: &'a v1::Service, node: &str, own: &BTreeSet<IpAddr>) -> Cow<'a, v1::Service> {
+/// A Service that is offered to this node is served at its addresses before its status lists them, and after they have
+/// been withdrawn.
+pub fn with_offer<'a, 'b>(
+    service: &'a v1::Service,
+    node: &str,
+    own: impl Iterator<Item = &'b IpAddr>,
+) -> Cow<'a, v1::Service> {
     if offered_ports(service, node).is_none() {
         return Cow::Borrowed(service);
     }
     let mut service = service.clone();
     let balancer = service.status.get_or_insert_default().load_balancer.get_or_insert_default();
     let listed = balancer.ingress.get_or_insert_default();
-    for ip in own.iter().map(|address| Some(address.to_string())) {
+    for ip in own.map(|address| Some(address.to_string())) {
         if listed.iter().all(|entry| entry.ip != ip) {
             listed.push(v1::LoadBalancerIngress { ip, ..Default::default() });
         }
