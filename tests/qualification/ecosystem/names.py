@@ -6,6 +6,8 @@ import json
 import re
 import socket
 import ssl
+import textwrap
+from concurrent.futures import ThreadPoolExecutor
 
 from qualification.ecosystem.program import (
     STEADY_NODE,
@@ -16,15 +18,19 @@ from qualification.ecosystem.program import (
     ingress,
     mount,
     pod,
+    require,
     resource,
     web_server,
 )
-from qualification.lab import Failure
+from qualification.lab import ROOT, Failure
 
 CERT_MANAGER_PARTS = ("controller", "webhook", "cainjector", "acmesolver")
 
 PEBBLE = {"listenAddress": ":14000", "certificate": "/tls/tls.crt", "privateKey": "/tls/tls.key", "httpPort": 80}
 
+RECIPE = ROOT / "docs/networking/failover.md"
+
+ZONE = "zone.test"
 KNOT = """
 server:
   listen: 0.0.0.0@53
@@ -118,9 +124,22 @@ def cert_manager(site: Site, word: str) -> None:
     expect(f"page-{word}", lambda: served(address, host, chain))
 
 
+def recipe_blocks(language: str) -> list[str]:
+    """The code blocks of the manual's recipe for external-dns."""
+    return [textwrap.dedent(it) for it in re.findall(rf"(?s)```{language}\n(.*?) *```", RECIPE.read_text())]
+
+
+def follow_recipe(site: Site, verb: str, **replacements: str) -> None:
+    """Runs the recipe's command that begins with these words."""
+    commands = "".join(recipe_blocks("sh")).splitlines()
+    command = next(it for it in commands if it.startswith(f"copepod {verb} "))
+    site.copepod(*(replacements.get(word, word) for word in command.split()[1:]))
+
+
 def install_external_dns(site: Site) -> None:
+    """Uses the manual's values, with Knot as the provider."""
     site.build_image("--env=PATH=/usr/local/bin:/usr/bin")
-    server = pod("knot", site.image, ["knotd", "--config=/config/knot"])
+    server = pod("knot", site.image, ["knotd", "--config=/config/knot"], nodeName=STEADY_NODE)
     server["metadata"]["labels"] = {"server": "knot"}
     mount(server, "/config", configMap={"name": "knot"})
     site.apply(
@@ -128,32 +147,73 @@ def install_external_dns(site: Site) -> None:
         resource("v1", "Service", "knot", spec={"selector": {"server": "knot"}, "clusterIP": "None"}),
         server,
     )
-    flags = {"host": f"knot.{site.name}", "port": 53, "zone": "zone.test", "tsig-keyname": "writer"}
+
+    follow_recipe(site, "create secret")
+    values = site.work / "external-dns-values.yaml"
+    values.write_text(recipe_blocks("yaml")[0])
+
+    flags = {"host": f"knot.{site.name}", "port": 53, "zone": ZONE, "tsig-keyname": "writer"}
     flags |= {"tsig-secret": KNOT_KEY, "tsig-secret-alg": "hmac-sha256"}
-    site.install_chart(
-        {
-            "image": {"repository": site.static_image("external-dns"), "tag": "1"},
-            "provider": {"name": "rfc2136"},
-            "extraArgs": ["--rfc2136-tsig-axfr", *(f"--rfc2136-{name}={value}" for name, value in flags.items())],
-            "domainFilters": ["zone.test"],
-            "policy": "sync",
-            "triggerLoopOnEvent": True,
-        }
-    )
+    # Its node will be switched off.
+    elsewhere = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [STEADY_NODE]}]}
+    affinity = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [elsewhere]}}
+    overrides = {
+        "image": {"repository": site.static_image("external-dns"), "tag": "1"},
+        "provider": {"name": "rfc2136"},
+        "extraArgs": ["--rfc2136-axfr", *(f"--rfc2136-{name}={value}" for name, value in flags.items())],
+        "domainFilters": [ZONE],
+        "affinity": {"nodeAffinity": affinity},
+    }
+    site.install_chart(overrides, values)
+
+
+def records(site: Site, host: str) -> list[str]:
+    answer = site.execute("knot", "sh", "-c", f"nslookup -type=a {host} 127.0.0.1; true")
+    return ["absent"] if "NXDOMAIN" in answer else sorted(re.findall(r"(?m)^Address: ([\d.]+)$", answer))
+
+
+def node_addresses(site: Site, without: str = "") -> list[str]:
+    return sorted(address for name, address in site.lab.addresses().items() if name.startswith("n") and name != without)
 
 
 def external_dns(site: Site, word: str) -> None:
-    host = f"{word}.zone.test"
-
-    def records() -> list[str]:
-        answer = site.execute("knot", "sh", "-c", f"nslookup -type=a {host} 127.0.0.1; true")
-        return ["absent"] if "NXDOMAIN" in answer else sorted(re.findall(r"(?m)^Address: ([\d.]+)$", answer))
-
-    nodes = sorted(address for machine, address in site.lab.addresses().items() if machine.startswith("n"))
+    host = f"{word}.{ZONE}"
     site.apply(*web_server(word, word), ingress(word, host))
-    expect(str(nodes), records)
+    expect(str(node_addresses(site)), lambda: records(site, host))
     site.copepod("delete", "ingress", word)
-    expect("absent", records)
+    expect("absent", lambda: records(site, host))
+
+
+def lose_addresses(site: Site) -> None:
+    """Reboots the machine on which external-dns runs, and then switches its next machine off."""
+
+    def own_node() -> str:
+        return str(site.get("pods", "--selector=app.kubernetes.io/name=external-dns")["items"][0]["spec"]["nodeName"])
+
+    def expect_records(without: str = "") -> None:
+        expect(str(node_addresses(site, without)), lambda: records(site, ZONE))
+
+    server, service = web_server("apex", "apex")
+    server["spec"]["nodeName"] = STEADY_NODE
+    site.apply(server, service, ingress("apex", ZONE))
+    follow_recipe(site, "annotate", shop="apex")
+    expect_records()
+
+    node = own_node()
+    with ThreadPoolExecutor(1) as pool:
+        reboot = pool.submit(site.copepod, "reboot", node, "--yes", "--force", "--delete-emptydir-data")
+        expect_records(without=node)
+        require("apex", site.fetch(f"http://{site.lab.addresses()[node]}/", f"--header=Host: {ZONE}"))
+        if "to simulate a reboot" in (site.lab.directory / f"log/{node}.log").read_text():
+            raise Failure(f"{node} has rebooted before its record was withdrawn")
+        reboot.result()
+    expect_records()
+
+    node = own_node()
+    site.lab.run("lab", "stop", node)
+    expect_records(without=node)
+    site.lab.run("lab", "heal", node)
+    expect_records()
 
 
 PROGRAMS = [
@@ -167,9 +227,10 @@ PROGRAMS = [
     ),
     Program(
         "external-dns",
-        "publish and withdraw an Ingress's addresses",
+        "publish an Ingress's addresses; withdraw one before a reboot and after a failure",
         ("chart", "../helm", "root", "programs/external-dns"),
         install_external_dns,
         external_dns,
+        disturb=lose_addresses,
     ),
 ]

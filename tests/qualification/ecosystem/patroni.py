@@ -163,4 +163,4 @@ def lose_primaries(site: Site) -> str:
     )
 
 
-PROGRAM = Program("patroni", "synchronous replication and failover", (), install, work)
+PROGRAM = Program("patroni", "synchronous replication and failover", (), install, work, disturb=lose_primaries)

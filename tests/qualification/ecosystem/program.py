@@ -70,8 +70,9 @@ class Site:
         self.lab.run("image", "build", f"{repository}:1", file, f"--entrypoint={path}", "--user=65532")
         return repository
 
-    def install_chart(self, values: object) -> None:
-        options = [f"--namespace={self.name}", "--values=-", "--wait", "--timeout=10m"]
+    def install_chart(self, values: object, *files: Path) -> None:
+        """The values override those in the files."""
+        options = [f"--namespace={self.name}", *(f"--values={it}" for it in (*files, "-")), "--wait", "--timeout=10m"]
         self.run(self.suite / "helm", "install", self.name, self.folder / "chart", *options, text=json.dumps(values))
 
     def uninstall_chart(self) -> None:
@@ -122,6 +123,8 @@ class Program:
     work: Callable[[Site, str], None]
     # Removes what lies outside the namespace and would be in the way without it: webhooks and APIServices.
     uninstall: Callable[[Site], None] | None = None
+    # A trial that switches nodes off. It runs after the programs without one have left, and may return a measurement.
+    disturb: Callable[[Site], str | None] | None = None
 
 
 def require(part: str, output: object) -> None:

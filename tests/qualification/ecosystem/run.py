@@ -68,8 +68,9 @@ class Trial:
             self.attempt("uninstallation", lambda site: expect("", partial(uninstall, site)))
         self.attempt("removal", Site.delete_namespace)
 
-    def lose_primaries(self) -> None:
-        self.attempt("dead primaries", lambda site: self.measured.append(patroni.lose_primaries(site)))
+    def disturb(self) -> None:
+        if disturb := self.program.disturb:
+            self.attempt("lost nodes", lambda site: self.measured.extend(filter(None, [disturb(site)])))
 
 
 def version(context: Context, program: Program) -> str:
@@ -137,9 +138,11 @@ def run_trials(home: Site, trials: list[Trial]) -> None:
     leader = switch_leader_off(home)
     for_each(trials, Trial.repeat_job)
     home.lab.run("lab", "heal", leader)
-    # Patroni's trial switches nodes off, so the others leave first.
-    for_each([it for it in trials if it.program is not patroni.PROGRAM], Trial.remove)
-    for_each([it for it in trials if it.program is patroni.PROGRAM], Trial.lose_primaries)
+    # The remaining trials switch nodes off, so the other programs leave first.
+    for_each([it for it in trials if not it.program.disturb], Trial.remove)
+    for trial in [it for it in trials if it.program.disturb]:
+        trial.disturb()
+        trial.remove()
 
 
 def ecosystem(context: Context) -> Result:
