@@ -9,9 +9,12 @@ use copepod_api::{
     k8s_openapi::api::core::v1::Node,
     reboots::{RebootPlan, RebootRequest},
     resource::NODES,
-    time::SignedDuration,
+    time::{SignedDuration, format_seconds},
 };
-use copepod_controllers::nodes::{drain::jobs, reboot::release_patch};
+use copepod_controllers::nodes::{
+    drain::jobs,
+    reboot::{dns_wait, release_patch},
+};
 use copepod_problems::MemoryShortfall;
 use copepod_scheduler::MeasuredMemory;
 use copepod_store::View;
@@ -61,6 +64,10 @@ pub fn plan_reboot(
         if n_arrived > 0 {
             let noun = if n_arrived == 1 { "pod" } else { "pods" };
             lines.insert(0, format!("by then, the earlier reboots have moved {n_arrived} {noun} to {node}"));
+        }
+        if let Some(wait) = dns_wait(view, &node, &request) {
+            let wait = format_seconds(wait.as_secs() as i64);
+            lines.push(format!("its address is withdrawn first, and DNS records get {wait} to expire"));
         }
 
         let names = std::slice::from_ref(&node);

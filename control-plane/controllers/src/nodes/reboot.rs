@@ -10,7 +10,7 @@ use copepod_api::{
     ClusterLevel, Key, NodeReadiness, Object, Plan, Request, Timestamp, User,
     drain::{DrainRequest, DrainState, DrainStatus, DrainedWorkload, REQUEST_ANNOTATION},
     json::set_field,
-    reboots::{BootReport, RebootAbility, RebootOutcome, RebootPhase, RollingReboot},
+    reboots::{BootReport, RebootAbility, RebootOutcome, RebootPhase, RebootRequest, RollingReboot},
     resource::NODES,
 };
 use copepod_gateways::withdrawal::{self, PublishedSite, WITHDRAWAL_ANNOTATION};
@@ -141,6 +141,22 @@ pub fn release_patch(was_cordoned: bool) -> Value {
     })
 }
 
+/// How long a node's turn waits for DNS records to expire. Returns `None` if no site asks for that.
+pub fn dns_wait(view: &View, node: &str, request: &RebootRequest) -> Option<Duration> {
+    let wait = withdrawal_duration(view, view.object(&Key::new(NODES, "", node))?, request);
+    (wait > withdrawal::STATUS_DELAY).then_some(wait)
+}
+
+fn withdrawal_duration(view: &View, node: &Object, request: &RebootRequest) -> Duration {
+    let mut sites: Vec<PublishedSite> = Vec::new();
+    for resource in withdrawal::site_resources() {
+        sites.extend(view.objects(&resource, None).filter_map(|object| object.part().ok()));
+    }
+
+    let timeout = Duration::from_secs(request.timeout_seconds.into());
+    withdrawal::duration(&sites, &node_addresses::addresses_of(&[node])).unwrap_or_default().min(timeout)
+}
+
 /// The next step of the stored reboot.
 pub fn step(view: &View, survey: &RebootSurvey, now: Timestamp) -> RebootStep {
     let Some(before) = stored(view).filter(RollingReboot::is_active) else { return RebootStep::default() };
@@ -266,20 +282,10 @@ impl Turn<'_> {
 
         // The addresses are withdrawn first, so that their DNS records expire during the drain.
         let mut patch = self.reboot.request.drain().to_patch();
-        let until = withdrawal::annotation(self.withdrawal_duration(), self.now);
+        let until = withdrawal::annotation(withdrawal_duration(self.view, self.node, &self.reboot.request), self.now);
         set_field(&mut patch, ["metadata", "annotations", WITHDRAWAL_ANNOTATION], json!(until));
         self.patch_node(patch);
         self.enter(RebootPhase::Draining, "draining");
-    }
-
-    fn withdrawal_duration(&self) -> Duration {
-        let mut sites: Vec<PublishedSite> = Vec::new();
-        for resource in withdrawal::site_resources() {
-            sites.extend(self.view.objects(&resource, None).filter_map(|object| object.part().ok()));
-        }
-
-        let timeout = Duration::from_secs(self.reboot.request.timeout_seconds.into());
-        withdrawal::duration(&sites, &node_addresses::addresses_of(&[self.node])).unwrap_or_default().min(timeout)
     }
 
     fn await_withdrawal(&mut self) {

@@ -144,6 +144,7 @@ fn a_reboot_withdraws_an_address_that_still_answers() {
     let mut reboot = cluster.command(&["reboot", "n2", "--yes"]);
     let mut client = reboot.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
     let mut progress = BufReader::new(client.stderr.take().expect("piped")).lines().map_while(Result::ok);
+    assert!(progress.any(|line| line.contains("its address is withdrawn first")));
     assert!(progress.any(|line| line.contains("waiting for the DNS records")));
     until_listed(&[&staying]);
     fetch(&format!("{leaving}:80"), "/").expect("the withdrawn address answers");
