@@ -245,9 +245,10 @@ impl<'a> RegistryClient<'a> {
                     known.push(HostAuthorization { origin, value });
                 }
                 Ok(_) | Err(RegistryError::Login(_)) if is_redirected => {
-                    return Err(RegistryError::Login(format!(
-                        "{} redirects to {}, which requires credentials or does not have the image; a login is not \
-                         passed on, so name a private image by that registry",
+                    // No login for the first registry can help.
+                    return Err(RegistryError::Missing(format!(
+                        "{} redirects to {}, which requires credentials or does not have the image; if the image is \
+                         private, use that registry in its name, and log in there",
                         self.base(),
                         host(&origin)
                     )));
