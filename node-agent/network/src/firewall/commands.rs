@@ -8,6 +8,9 @@ use copepod_primitives::cidr::IpFamily;
 
 use super::{AcceptRule, AcceptRules, FirewallChain, FirewallHook, run_program};
 
+/// Ends a command whose rules are lost at the next boot. Where a machine saves its rules is not known.
+const NOT_SAVED: &str = "  # also add this to the rules that are loaded at boot";
+
 /// A port, written as `80/tcp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirewallPort {
@@ -81,10 +84,12 @@ impl HostFirewall {
             HostFirewall::Ufw => each(&|port| format!("ufw allow {port}")),
             HostFirewall::Plain(FirewallChain { keeper, chain }) if keeper == "nft" => {
                 each(&|port| format!("nft insert rule {chain} {} dport {} accept", port.protocol, port.number))
+                    + NOT_SAVED
             }
             HostFirewall::Plain(FirewallChain { keeper, chain }) => {
                 let program = keeper.trim_end_matches("-nft");
                 each(&|port| format!("{program} -I {chain} -p {} --dport {} -j ACCEPT", port.protocol, port.number))
+                    + NOT_SAVED
             }
         }
     }
@@ -154,7 +159,8 @@ mod tests {
                 "nft insert rule inet own in tcp dport 443 accept && nft insert rule inet own in udp dport 8473 accept",
             ),
         ] {
-            assert_eq!(firewall.command_to_open(&ports), expected);
+            let reminder = if matches!(firewall, HostFirewall::Plain(_)) { NOT_SAVED } else { "" };
+            assert_eq!(firewall.command_to_open(&ports), format!("{expected}{reminder}"));
         }
         assert!(["443", "443/sctp", "x/tcp"].iter().all(|text| text.parse::<FirewallPort>().is_err()));
     }
