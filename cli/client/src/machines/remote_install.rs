@@ -28,6 +28,7 @@ use self::{
 use crate::{
     connection::{Client, Global, KubeconfigUpdate, connect, join_token, warn_if_not_preferred},
     error::{CliError, CliResult, ErrorContext},
+    flags::SERVER_PORT,
     os::stop_on_signal,
     output::{list, plain},
     verbs::admin::letsencrypt::OfferedCluster,
@@ -121,10 +122,16 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
         let path = rejoin::set_state_aside(&mut shell, &program).await?;
         progress.done(format!("moved the state of its removed server to {path}"));
     }
-    run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await?;
+    if let Err(failure) = run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await {
+        // A joining server becomes ready only when the leader can reach it.
+        if cluster.is_some() && wanted.role != InstalledRole::Agent && wanted.passed_value("--listen").is_none() {
+            firewall::check_ports(&mut shell, &program, &route, &[SERVER_PORT], "the other servers need").await.ok();
+        }
+        return Err(failure);
+    }
 
     if wanted.role != InstalledRole::Server {
-        firewall::check_ingress_ports(&mut shell, &program, &route).await?;
+        firewall::check_ports(&mut shell, &program, &route, &firewall::INGRESS_PORTS, "sites need").await?;
     }
 
     let what = wanted.role.running();
@@ -144,6 +151,7 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
                 let ports = "8471/udp,8472/udp,8473/udp";
                 if let Some(command) = firewall::command_to_open(&mut shell, &program, ports).await? {
                     println!("  on {}: {command}", shell.destination);
+                    println!("  on the other nodes: `copepod check` prints their commands");
                 }
             }
             Ok(())

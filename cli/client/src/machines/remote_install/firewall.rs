@@ -1,4 +1,4 @@
-//! Tries from here whether visitors can reach an installed node, and says how to open its firewall.
+//! Tries from here whether an installed machine can be reached, and says how to open its firewall.
 
 use std::net::SocketAddr;
 
@@ -12,26 +12,32 @@ use crate::{
     output::plain,
 };
 
-const INGRESS_PORTS: [u16; 2] = [80, 443];
+pub const INGRESS_PORTS: [u16; 2] = [80, 443];
 
-/// Warns if the ports of Ingresses are blocked at the node's public address. Nothing listens there before the first
-/// Ingress, so a refused connection counts as open.
-pub async fn check_ingress_ports(shell: &mut RootShell, program: &str, route: &SshRoute) -> CliResult {
+/// Warns if TCP ports are blocked at the machine's public address. Nothing may listen there yet, so a refused connection
+/// counts as open. `purpose` ends the sentence.
+pub async fn check_ports(
+    shell: &mut RootShell,
+    program: &str,
+    route: &SshRoute,
+    ports: &[u16],
+    purpose: &str,
+) -> CliResult {
     // Behind a jump host or a forwarded port, this machine may have no route to the node.
     if !route.is_direct() {
         return Ok(());
     }
     let Some(address) = machine::external_address(shell).await?.or(route.reached().address) else { return Ok(()) };
 
-    let answers = join_all(INGRESS_PORTS.map(|port| PortAnswer::of(SocketAddr::from((address, port))))).await;
-    let blocked = INGRESS_PORTS.into_iter().zip(answers).filter(|(_, answer)| answer.is_blocked());
+    let answers = join_all(ports.iter().map(|port| PortAnswer::of(SocketAddr::from((address, *port))))).await;
+    let blocked = ports.iter().zip(answers).filter(|(_, answer)| answer.is_blocked());
     let ports: Vec<String> = blocked.map(|(port, _)| format!("{port}/tcp")).collect();
     if ports.is_empty() {
         return Ok(());
     }
 
     let advice = advice(shell, program, &ports).await?;
-    eprintln!("warning: {address} cannot be reached from here on {}, which sites need", ports.join(" and "));
+    eprintln!("warning: {address} cannot be reached from here on {}, which {purpose}", ports.join(" and "));
     eprintln!("hint: {advice}");
     Ok(())
 }
