@@ -1,6 +1,7 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
 mod addresses;
+mod node_ports;
 mod reachability;
 pub(super) mod sites;
 mod wait;

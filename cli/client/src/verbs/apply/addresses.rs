@@ -1,9 +1,6 @@
 //! Checks that applied Services and host names have what they ask for, and prints where a Compose project is reached.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use copepod_api::{
     FromJson,
@@ -14,15 +11,15 @@ use copepod_api::{
 };
 use copepod_problems::{Cause, Finding};
 use copepod_project::manifest::ObjectManifest;
-use k8s_openapi::api::core::v1::{Node, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, Service};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::reachability::PrintedAddresses;
+use super::{node_ports, reachability::PrintedAddresses};
 use crate::{
     cluster::{simulation, workloads},
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult},
     follow::{Wait, Watched},
     output::{list, printable, text},
 };
@@ -31,8 +28,6 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long nodes get to report a taken node port.
 const OBJECTION_MAX: Duration = Duration::from_secs(1);
-/// How many published ports of one service are printed and tried. A range may have many more.
-const PORTS_SHOWN_MAX: usize = 10;
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -69,6 +64,8 @@ struct Obstacles {
     not_served: Option<String>,
     /// A program on some node has one of its ports.
     port_conflict: Option<String>,
+    /// The first finding of any kind.
+    first: Option<String>,
 }
 
 async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
@@ -94,6 +91,7 @@ async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
     Obstacles {
         not_served: findings.iter().find(is_not_served).map(message),
         port_conflict: findings.iter().find(is_conflict).map(message),
+        first: findings.iter().find(|finding| finding.cause != Cause::Remark).map(message),
     }
 }
 
@@ -187,10 +185,9 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         let (label, spec) = (manifest.label(), &object["spec"]);
         let why = format!("`copepod why {label}` says more");
         if let Some(ports) = workloads::condition(&object, PORTS_REQUESTED).filter(|_| !is_served(&object)) {
-            let message = format!(
-                "{label} cannot publish {}: a port is taken, or no address is free",
-                printable(&ports["message"])
-            );
+            let cause = obstacles(client, manifest).await.first;
+            let cause = cause.as_deref().unwrap_or("a port is taken, or no address is free");
+            let message = format!("{label} cannot publish {}: {cause}", printable(&ports["message"]));
             return Err(CliError::new(message).hint(format!("the manifests are applied; {why}")));
         }
         if is_service(manifest) {
@@ -205,8 +202,13 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             Some(address) if address.starts_with("127.") && is_simulated(client).await => {
                 eprintln!("{label} is not reachable, because the cluster is simulated and runs no containers");
             }
-            Some(address) if manifest.kind.name == "Service" => print_ports(address, spec, &mut printed)?,
-            Some(address) => {
+            Some(address) if manifest.kind.name == "Service" => {
+                let ports = list(&spec["ports"]).iter().filter_map(|port| {
+                    Some((address, json::find_number(port, "port")?, json::find_text(port, "protocol")))
+                });
+                printed.print_ports(text(&spec["selector"][SERVICE_LABEL]), None, &ports.collect::<Vec<_>>());
+            }
+            Some(_) => {
                 for rule in list(&spec["rules"]) {
                     let host = text(&rule["host"]);
                     for path in list(&rule["http"]["paths"]).iter().map(|path| text(&path["path"])) {
@@ -214,34 +216,16 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
                         let path = path.split('(').next().unwrap_or_default().trim_end_matches('/');
                         println!("{} is at https://{host}{path}", manifest.name);
                     }
-                    printed.sites.extend(address.parse().ok().map(|address| (address, host.to_owned())));
+                    printed.add_site(host, list(&object["status"]["loadBalancer"]["ingress"]));
                 }
             }
         }
     }
+    for manifest in manifests.iter().filter(|it| it.is_of_compose()) {
+        node_ports::print(client, manifest, &mut printed).await?;
+    }
 
     printed.check(client).await;
-    Ok(())
-}
-
-/// Prints where the published ports of a Compose service answer.
-fn print_ports(address: &str, spec: &Value, printed: &mut PrintedAddresses) -> CliResult {
-    let service = text(&spec["selector"][SERVICE_LABEL]);
-    let ports = Vec::<ServicePort>::deserialize(&spec["ports"]).context(format_args!("the ports of {service}"))?;
-
-    for ServicePort { port, protocol, .. } in ports.iter().take(PORTS_SHOWN_MAX) {
-        match protocol.as_deref() {
-            None | Some("TCP") => {
-                println!("{service} is at {address}:{port}");
-                let socket = address.parse().ok().zip(u16::try_from(*port).ok());
-                printed.ports.extend(socket.map(|(address, port)| SocketAddr::new(address, port)));
-            }
-            Some(protocol) => println!("{service} is at {address}:{port} ({protocol})"),
-        }
-    }
-    if ports.len() > PORTS_SHOWN_MAX {
-        println!("{service} has {} published ports at {address}", ports.len());
-    }
     Ok(())
 }
 

@@ -19,6 +19,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use k8s_openapi::api::core::v1::Node;
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sites::dns;
@@ -35,16 +36,47 @@ const HTTPS_PORT: u16 = 443;
 /// How long to wait for the node before a site is also tried by its name, and between attempts that are refused.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// How many published ports of one service are printed and tried. A range may have many more.
+const PORTS_SHOWN_MAX: usize = 10;
+
 /// The addresses that were printed.
 #[derive(Default)]
 pub struct PrintedAddresses {
     /// One host name for each address of an Ingress.
-    pub sites: BTreeMap<IpAddr, String>,
+    sites: BTreeMap<IpAddr, String>,
     /// Published TCP ports.
-    pub ports: BTreeSet<SocketAddr>,
+    ports: BTreeSet<SocketAddr>,
 }
 
 impl PrintedAddresses {
+    /// Adds the first address in the status of an Ingress, and the others that are suggested for DNS records. This
+    /// machine may have no IPv6.
+    pub fn add_site(&mut self, host: &str, listed: &[Value]) {
+        let mut addresses = listed.iter().filter_map(|entry| entry["ip"].as_str()?.parse::<IpAddr>().ok());
+        let first = addresses.next();
+        let others = addresses.filter(|address| address.is_ipv4() && dns::is_public(address));
+
+        self.sites.extend(first.into_iter().chain(others).map(|address| (address, host.to_owned())));
+    }
+
+    /// Prints the address, number and protocol of a service's ports. `node` is set if they are those of one node.
+    pub fn print_ports(&mut self, service: &str, node: Option<&str>, ports: &[(&str, i64, Option<&str>)]) {
+        for (address, number, protocol) in ports.iter().take(PORTS_SHOWN_MAX) {
+            let socket = format!("{address}:{number}");
+            let parsed = socket.parse::<SocketAddr>().ok();
+            let loopback_of = node.filter(|_| parsed.is_some_and(|socket| socket.ip().is_loopback()));
+            let protocol = protocol.filter(|protocol| *protocol != "TCP");
+
+            let place = loopback_of.map(|node| format!(" on node {node}")).unwrap_or_default();
+            let remark = protocol.map(|protocol| format!(" ({protocol})")).unwrap_or_default();
+            println!("{}", plain(&format!("{service} is at {socket}{place}{remark}")));
+            self.ports.extend(parsed.filter(|_| loopback_of.is_none() && protocol.is_none()));
+        }
+        if let Some((address, ..)) = ports.get(PORTS_SHOWN_MAX) {
+            println!("{service} has {} published ports at {address}", ports.len());
+        }
+    }
+
     pub async fn check(&self, client: &Client) {
         if !is_outside(client) {
             return;
@@ -64,7 +96,8 @@ impl PrintedAddresses {
         let blocked: Vec<String> = blocked.map(|(port, _)| port.to_string()).collect();
         if !blocked.is_empty() {
             eprintln!("warning: {} cannot be reached from here", blocked.join(", "));
-            eprintln!("hint: unless that is intended, {}", firewall_advice("the node", None));
+            let advice = firewall_advice("the node", None);
+            eprintln!("hint: unless that is intended, {advice}; an address in `ports` must be one of its own");
         }
     }
 }
@@ -79,10 +112,15 @@ fn is_outside(client: &Client) -> bool {
 }
 
 /// A site also counts as reachable if only its name answers, because a node may accept only a CDN or a load balancer.
+/// That does not hold for a node to which the name itself leads.
 async fn try_site(node: SocketAddr, host: &str) -> PortAnswer {
     let by_name = async {
         sleep(PAUSE).await;
         let resolved = dns::start_lookup(host).await.unwrap_or_default();
+        if resolved.contains(&node.ip()) {
+            return false;
+        }
+
         let dials = resolved.into_iter().map(|address| PortAnswer::of((address, node.port()).into()));
         dials.collect::<FuturesUnordered<_>>().any(|answer| ready(answer == PortAnswer::Accepted)).await
     };
@@ -152,5 +190,17 @@ mod tests {
         assert_eq!(try_site(open, "127.0.0.1").await, PortAnswer::Accepted);
         assert_eq!(try_site(hidden_node, "127.0.0.1").await, PortAnswer::Accepted);
         assert_ne!(try_site(closed, "127.0.0.1").await, PortAnswer::Accepted);
+    }
+
+    #[test]
+    fn every_address_that_visitors_may_get_is_tried() {
+        let mut printed = PrintedAddresses::default();
+        let listed = ["10.0.0.1", "10.0.0.2", "203.0.113.3", "2001:db8::4"].map(|ip| serde_json::json!({"ip": ip}));
+        printed.add_site("shop.test", &listed);
+        assert_eq!(Vec::from_iter(printed.sites.keys().map(IpAddr::to_string)), ["10.0.0.1", "203.0.113.3"]);
+
+        let ports = [("127.0.0.1", 80, None), ("10.0.0.1", 81, Some("TCP")), ("10.0.0.1", 82, Some("UDP"))];
+        printed.print_ports("web", Some("n1"), &ports);
+        assert_eq!(Vec::from_iter(printed.ports.iter().map(SocketAddr::to_string)), ["10.0.0.1:81"]);
     }
 }

@@ -149,8 +149,8 @@ fn advice(host: &str, cluster: &[IpAddr], resolved: Option<&[IpAddr]>) -> Option
         Some(resolved) => {
             let other = resolved.iter().find(|address| !cluster.contains(address))?;
             format!(
-                "{host} resolves to {other}, which is not an address of its Ingress; unless that address forwards to \
-                 the cluster, replace the DNS records with:"
+                "{host} resolves to {other}, which is not an address of its Ingress; if that is your CDN or load \
+                 balancer, let it reach ports 80 and 443 of the nodes; otherwise replace the DNS records with:"
             )
         }
     };
@@ -162,7 +162,7 @@ fn advice(host: &str, cluster: &[IpAddr], resolved: Option<&[IpAddr]>) -> Option
     Some(advice)
 }
 
-fn is_public(address: &IpAddr) -> bool {
+pub fn is_public(address: &IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
             // The ranges for carrier-grade NAT (RFC 6598) and for test networks (RFC 2544).
