@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ledger::{self, AlertLedger},
     planned_work::PlannedWork,
-    rules::{Symptom, TAKES_NO_PODS},
+    rules::{REPLICAS_NOT_READY, Symptom, TAKES_NO_PODS},
 };
 
 /// For how many seconds a symptom may be part of normal work, such as a rollout, before it is listed.
@@ -29,10 +29,6 @@ const NEVER_NORMAL: [AlertRule; 7] = [
     AlertRule::BACKUP_FAILED,
     AlertRule::VOLUME_NOT_BACKED_UP,
 ];
-
-/// A workload that is missing ready pods although no alert says so. It is listed as a problem, but sends no alert.
-pub(crate) const REPLICAS_NOT_READY: AlertRule =
-    AlertRule { name: "ReplicasNotReady", severity: AlertSeverity::Warning, wait: 0 };
 
 /// Replaces the fix of an alert that outlasts its symptom. The stored fix may fail by now, or give up a healthy node.
 const ENDING_HINT: &str = "wait: the latest check did not find this problem, and the alert ends unless it returns";

@@ -10,22 +10,27 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, Object, Timestamp,
+    Key, NodeReadiness, Object, Timestamp,
     drain::DrainedWorkload,
+    k8s_openapi::api::core::v1::Pod,
+    pod::status,
     projects::ObjectOwner,
     resource::{DAEMON_SETS, DEPLOYMENTS, INGRESSES, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
     standby::StandbyStatus,
     volume_state::VolumeState,
 };
 use copepod_controllers::{
-    nodes::{reboot, servers::KnownServer},
-    planned_outages::{Interruption, Maintenance},
+    nodes::{drain::has_cordon_taint, reboot, servers::KnownServer},
+    planned_outages::{AnnouncedDowntime, Maintenance},
 };
 use copepod_gateways::objects::{GRPC_ROUTES, HTTP_ROUTES};
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
 
-use crate::{open_alerts::REPLICAS_NOT_READY, rules::top_owner, sites::BackendReader};
+use crate::{
+    rules::{REPLICAS_NOT_READY, top_owner},
+    sites::BackendReader,
+};
 
 /// The symptoms of an application that is interrupted.
 const OF_INTERRUPTIONS: [AlertRule; 7] = [
@@ -37,6 +42,9 @@ const OF_INTERRUPTIONS: [AlertRule; 7] = [
     AlertRule::SITE_FAILING,
     AlertRule::GATEWAY_ERRORS,
 ];
+
+/// A pod without a probe is ready before it serves, so others may crash for this long afterwards.
+const SETTLING_SECONDS: i64 = 30;
 
 /// The drains and reboots of a cluster that are within their time limits.
 pub struct PlannedWork<'a> {
@@ -74,7 +82,8 @@ impl<'a> PlannedWork<'a> {
         let reboot = reboot::stored(view);
         for node in view.objects(&NODES, None) {
             let maintenance = Maintenance::of(node, reboot.as_ref(), now);
-            if let Some(interruption) = Interruption::of(node, reboot.as_ref()) {
+            let interruption = AnnouncedDowntime::of(node, reboot.as_ref());
+            if let Some(interruption) = interruption.filter(|it| !work.has_failed_to_recover(node, it)) {
                 work.add_interruption(node.key.name(), &interruption, maintenance.is_some());
             }
             if maintenance.is_some_and(|it| it.may_be_off) {
@@ -136,7 +145,36 @@ impl<'a> PlannedWork<'a> {
         self.machines.get(node).copied()
     }
 
-    fn add_interruption(&mut self, node: &'a str, interruption: &Interruption, is_under_maintenance: bool) {
+    /// Returns whether the plan has said that this workload would stop, and its node is not back yet.
+    pub(crate) fn is_displaced(&self, workload: &Key) -> bool {
+        self.displaced.contains_key(workload)
+    }
+
+    /// Returns whether the node is back, and one of its interrupted workloads crashes although it has no other to wait for.
+    fn has_failed_to_recover(&self, node: &Object, interruption: &AnnouncedDowntime) -> bool {
+        if node.node_facts().health != NodeReadiness::Ready || has_cordon_taint(node) {
+            return false;
+        }
+
+        let workloads = interruption.workloads.iter().filter_map(|workload| self.find(workload));
+        let owned = workloads.flat_map(|workload| self.view.dependents(&workload.meta.uid));
+        let pods = owned.flat_map(|owned| self.view.dependents(&owned.meta.uid).chain([owned]));
+
+        let mut last_start = Timestamp::MIN;
+        let mut last_crash = Timestamp::MIN;
+        for pod in pods.filter(|pod| pod.key.resource == PODS && pod.node.is_some() && !pod.meta.is_terminating()) {
+            if pod.facts().is_ready {
+                last_start = last_start.max(pod.facts().ready_since.unwrap_or(Timestamp::MIN));
+            } else if let Some(began) = start_of_crashed_run(pod) {
+                last_crash = last_crash.max(began);
+            } else {
+                return false;
+            }
+        }
+        last_crash.as_second() > last_start.as_second() + SETTLING_SECONDS
+    }
+
+    fn add_interruption(&mut self, node: &'a str, interruption: &AnnouncedDowntime, is_under_maintenance: bool) {
         for workload in &interruption.workloads {
             // An operator's object is not found, and its pods have no project.
             let object = self.find(workload);
@@ -153,7 +191,7 @@ impl<'a> PlannedWork<'a> {
     }
 
     /// Returns whether a container of the application crashed during the outage, and has not been tried since.
-    fn awaits_restart(&self, application: &Application, interruption: &Interruption) -> bool {
+    fn awaits_restart(&self, application: &Application, interruption: &AnnouncedDowntime) -> bool {
         let pods = self.view.objects(&PODS, Some(&application.namespace));
         let mut restarted = pods.filter(|pod| !pod.facts().is_ready && pod.facts().restarts > 0);
 
@@ -184,6 +222,15 @@ impl<'a> PlannedWork<'a> {
         let mut nodes = source.map(|state| state.node).into_iter().chain(standby.node.as_deref());
         !standby.reason.doubts_source() && nodes.any(|node| self.may_be_off(node))
     }
+}
+
+/// Returns when the latest run of a container began that has crashed.
+fn start_of_crashed_run(pod: &Object) -> Option<Timestamp> {
+    let pod: Pod = pod.decoded().ok()?;
+    let ends = status::all_containers(&pod).flat_map(|it| [status::terminated(it), status::last_terminated(it)]);
+    let crashes =
+        ends.flatten().filter(|end| end.exit_code != 0 && end.reason.as_deref() != Some(status::ENDED_WITH_MACHINE));
+    crashes.filter_map(|end| Some(end.started_at.as_ref()?.0)).max()
 }
 
 impl Application {

@@ -33,7 +33,7 @@ use copepod_diagnosis::{
     DISK_FAILING, INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
     keeps_pods_away,
 };
-use copepod_problems::{AlertRule, Cause, ControlPlaneOutage, FindingSubject};
+use copepod_problems::{AlertRule, AlertSeverity, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -50,6 +50,10 @@ const NO_NAME_SERVER: AlertRule = AlertRule { wait: 15, ..AlertRule::NODE_DEGRAD
 
 /// This cause of `NodeDegraded` is listed at once, because nothing can be deployed to the node.
 pub(crate) const TAKES_NO_PODS: AlertRule = AlertRule { wait: 60, ..AlertRule::NODE_DEGRADED };
+
+/// A workload that is missing ready pods although no alert says so. It is listed as a problem, but sends no alert.
+pub(crate) const REPLICAS_NOT_READY: AlertRule =
+    AlertRule { name: "ReplicasNotReady", severity: AlertSeverity::Warning, wait: 0 };
 
 /// Something that is wrong at this moment.
 #[derive(Clone, Debug, PartialEq)]

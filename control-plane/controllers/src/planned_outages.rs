@@ -4,11 +4,12 @@
 //! drains and reboots on the Node. A move of a volume is its own record.
 //!
 //! A wrong rollback does more harm than a late one, so rollbacks use the cluster-wide `PlannedOutage`. A missed alert
-//! does more harm than a needless one, so alerts use the `Maintenance` and the `Interruption` of each node.
+//! does more harm than a needless one, so alerts use the `Maintenance` and the `AnnouncedDowntime` of each node.
 
 use copepod_api::{
     Object, Timestamp,
     drain::{DrainState, DrainStatus, DrainedWorkload},
+    json,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod},
     pod::status,
     reboots::{RebootPhase, RollingReboot},
@@ -18,7 +19,7 @@ use copepod_api::{
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::{time, workloads::pod_moves};
+use crate::time;
 
 /// The annotation of a Node that holds an `OutageRecord` as JSON.
 pub const OUTAGE_ANNOTATION: &str = "copepod.io/planned-outage";
@@ -49,7 +50,7 @@ pub struct Maintenance {
 }
 
 /// The workloads whose pods the latest drain or reboot of a node stops before their replacements run.
-pub struct Interruption {
+pub struct AnnouncedDowntime {
     pub workloads: Vec<DrainedWorkload>,
     pub outage: PlannedOutage,
 }
@@ -95,15 +96,15 @@ impl Maintenance {
     }
 }
 
-impl Interruption {
+impl AnnouncedDowntime {
     /// Returns `None` if the drain or reboot has failed, because then the outage is not the one that was announced.
-    pub fn of(node: &Object, reboot: Option<&RollingReboot>) -> Option<Interruption> {
+    pub fn of(node: &Object, reboot: Option<&RollingReboot>) -> Option<AnnouncedDowntime> {
         let record = OutageRecord::stored(node)?;
         let has_failed = reboot.is_some_and(|reboot| reboot.has_stopped() && reboot.node() == node.key.name())
             || current_drain(node).is_some_and(|drain| matches!(drain.state, DrainState::Failed { .. }));
 
         let outage = PlannedOutage { until: Some(time::after(record.until, SETTLING_SECONDS)) };
-        (!has_failed).then_some(Interruption { workloads: record.interrupted, outage })
+        (!has_failed).then_some(AnnouncedDowntime { workloads: record.interrupted, outage })
     }
 
     /// Returns whether a container that crashed during the outage may still be waiting for its next start.
@@ -155,7 +156,7 @@ pub(crate) fn has_left_service(reboot: &RollingReboot) -> bool {
 }
 
 pub(crate) fn current_drain(node: &Object) -> Option<DrainStatus> {
-    DrainStatus::current(&node.meta).filter(|_| pod_moves::is_cordoned(node))
+    DrainStatus::current(&node.meta).filter(|_| json::at(node.value(), "spec.unschedulable") == true)
 }
 
 /// When the pods that a move of volumes has stopped were back, or its time limit if they are not back yet.

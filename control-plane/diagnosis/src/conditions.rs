@@ -151,9 +151,10 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
         if cause == Cause::NodeNotReady && reason != TRIAL_FAILED {
-            match crate::reboots::advice(inquiry, &name) {
+            let if_lost = lost_node_cure(inquiry, &name);
+            match crate::reboots::advice(inquiry, &name, &if_lost) {
                 Some(advice) => finding.cures = vec![advice],
-                None => finding.cures.push(lost_node_cure(inquiry, &name)),
+                None => finding.cures.push(if_lost),
             }
         }
         inquiry.findings.push(finding);

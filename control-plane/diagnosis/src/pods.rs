@@ -136,16 +136,16 @@ fn explain_unbound_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod)
 }
 
 pub fn silent_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
-    if let Some(cure) = crate::refused_nodes::cure(inquiry.view, node).or_else(|| crate::reboots::advice(inquiry, node))
-    {
+    if let Some(cure) = crate::refused_nodes::cure(inquiry.view, node) {
         return cure;
     }
 
-    format!(
+    let cure = format!(
         "an administrator can run `copepod why node/{node}`. If the node is gone for good, run {} to continue with \
          its local volumes, or `copepod delete node {node}` to continue without",
         restores::lost_node_commands(inquiry, node, &format!("node/{node}"))
-    )
+    );
+    crate::reboots::advice(inquiry, node, &cure).unwrap_or(cure)
 }
 
 fn explain_unscheduled(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {

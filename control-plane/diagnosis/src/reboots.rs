@@ -7,11 +7,17 @@ use copepod_store::View;
 
 use crate::inquiry::Inquiry;
 
-/// Replaces all other advice about a node for as long as its reboot goes as planned.
-pub fn advice(inquiry: &Inquiry<'_>, name: &str) -> Option<String> {
+/// Returns the advice about a silent node whose drain or reboot goes as planned. `if_lost` says how to give it up, which
+/// may be the purpose of a drain.
+pub fn advice(inquiry: &Inquiry<'_>, name: &str, if_lost: &str) -> Option<String> {
     let node = inquiry.view.object(&Key::new(NODES, "", name))?;
-    let maintenance = Maintenance::of(node, reboot::stored(inquiry.view).as_ref(), inquiry.now)?;
-    maintenance.is_reboot.then(|| format!("wait until the reboot of {name} is finished"))
+    match Maintenance::of(node, reboot::stored(inquiry.view).as_ref(), inquiry.now)? {
+        Maintenance { is_reboot: true, .. } => Some(format!("wait until the reboot of {name} is finished")),
+        Maintenance { may_be_off: true, .. } => {
+            Some(format!("{name} is drained, so start it again when its maintenance is done; {if_lost}"))
+        }
+        _ => None,
+    }
 }
 
 /// Reports a reboot that has stopped at the node, or that has not finished the node yet.

@@ -167,6 +167,32 @@ fn an_application_is_excused_until_its_crashed_container_is_tried_again() {
 }
 
 #[test]
+fn a_workload_that_crashes_when_its_node_is_back_is_a_fault_unless_it_may_wait_for_another() {
+    let pod = |owner: &str, mut status: Value| {
+        status["phase"] = json!("Running");
+        let pod = json!({"metadata": owned_by("Deployment", owner, 0), "spec": {"nodeName": "n1"}, "status": status});
+        object("Pod", &format!("{owner}-1"), pod)
+    };
+    let ready_since =
+        |second| json!({"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": at(second)}]});
+    let end = json!({"exitCode": 1, "startedAt": at(200)});
+    let crashed = json!({"containerStatuses": [{"name": "main", "restartCount": 3, "lastState": {"terminated": end}}]});
+
+    let workloads = ["db", "web"].map(|it| json!({"namespace": "shop", "name": it, "kind": "Deployment", "uid": it}));
+    let record = json!({"until": at(DRAIN_LIMIT), "workloads": [], "interrupted": workloads});
+    let node =
+        json!({"metadata": {"annotations": {OUTAGE_ANNOTATION: record.to_string()}}, "status": ready_since(100)});
+
+    for (db, is_explained) in
+        [(json!({}), true), (ready_since(190), true), (ready_since(110), false), (crashed.clone(), false)]
+    {
+        let view =
+            cluster(vec![object("Node", "n1", node.clone()), pod("db", db.clone()), pod("web", crashed.clone())]);
+        assert_eq!(explained(&view, 210).contains(&"KubePodCrashLooping"), is_explained, "{db}");
+    }
+}
+
+#[test]
 fn planned_work_starts_no_alert_and_ends_none() {
     let (before, during) = (cluster(Vec::new()), cluster(vec![drained()]));
     let crash = symptom(AlertRule::CRASH_LOOP, "Deployment.apps", "web");
@@ -192,7 +218,7 @@ fn the_status_has_one_warning_for_what_is_interrupted() {
         assert_eq!(overview.verdict, StatusVerdict::Warning);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert_eq!((problems[0].name.as_str(), problems[0].cure.as_str()), ("PlannedInterruption", hint));
-        assert_eq!(problems[0].related.len(), 2, "{problems:?}");
+        assert_eq!((problems[0].object.name.as_str(), problems[0].related.len()), ("db", 2), "{problems:?}");
     }
     assert_eq!(overview(&cluster(vec![drained()]), DRAIN_LIMIT + 60).verdict, StatusVerdict::Critical);
 }

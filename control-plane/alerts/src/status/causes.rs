@@ -23,8 +23,8 @@ use super::{
     workloads::{self, Workload},
 };
 use crate::{
-    open_alerts::{DIAGNOSES_MAX, OpenAlert, REPLICAS_NOT_READY},
-    rules::{Symptom, top_owner},
+    open_alerts::{DIAGNOSES_MAX, OpenAlert},
+    rules::{REPLICAS_NOT_READY, Symptom, top_owner},
     settings::silences,
 };
 

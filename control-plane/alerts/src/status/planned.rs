@@ -7,10 +7,7 @@ use copepod_problems::{AlertSeverity, RelatedSymptom, StatusProblem};
 use copepod_store::View;
 
 use super::StatusQuestion;
-use crate::{
-    open_alerts::{OpenAlert, REPLICAS_NOT_READY},
-    planned_work::PlannedWork,
-};
+use crate::{open_alerts::OpenAlert, planned_work::PlannedWork, rules::REPLICAS_NOT_READY};
 
 /// Removes the alerts that are no faults, and returns the warnings that stand for them. Machines need no warning,
 /// because the overview shows drains and reboots anyway.
@@ -18,6 +15,8 @@ pub(super) fn take_problems(question: &StatusQuestion<'_>, alerts: &mut Vec<Open
     let planned = PlannedWork::of(question.view, &[], question.now);
     let mut by_node = BTreeMap::<&str, StatusProblem>::new();
 
+    // The first workload heads the warning.
+    alerts.sort_by_cached_key(|open| !planned.is_displaced(&open.alert.object.key()));
     alerts.retain(|open| {
         let object = &open.alert.object;
         let node = open.rule().and_then(|rule| planned.interrupting_node(rule, &object.key()));

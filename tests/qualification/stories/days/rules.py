@@ -40,7 +40,7 @@ DOWNTIMES = Check(REQUESTS, "downtimes that had to be announced and necessary")
 DOWNLOAD_REQUESTS = Check(REQUESTS, "requests that had to succeed while a new image was downloaded")
 OWED_COMMANDS = Check(COMMANDS, "commands that had to succeed")
 CALM_STATUSES = Check(ALARMS, "statuses that could not be critical")
-CALM_DOWNTIMES = Check(ALARMS, "of these, statuses during an announced downtime")
+CALM_DOWNTIMES = Check(ALARMS, "statuses that could not be critical although a downtime was announced")
 CHECKS = (
     KEPT_ROWS,
     RESTORED_ROWS,

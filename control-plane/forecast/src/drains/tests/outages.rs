@@ -1,7 +1,7 @@
 //! How long the outage of a drain counts as planned.
 
 use copepod_api::{Key, drain::DrainRequest, resource::NODES};
-use copepod_controllers::planned_outages::{Interruption, OUTAGE_ANNOTATION, PlannedOutage};
+use copepod_controllers::planned_outages::{AnnouncedDowntime, OUTAGE_ANNOTATION, PlannedOutage};
 
 use super::{Cluster, drain_n1, on_n1, uncordon_n1};
 
@@ -82,7 +82,7 @@ fn only_workloads_that_stop_are_interrupted_and_the_record_outlasts_the_drain() 
 
     let node = cluster.view.object(&Key::new(NODES, "", "n1")).unwrap();
     let mut names: Vec<String> =
-        Interruption::of(node, None).unwrap().workloads.into_iter().map(|it| it.name).collect();
+        AnnouncedDowntime::of(node, None).unwrap().workloads.into_iter().map(|it| it.name).collect();
     names.sort();
     assert_eq!(names, ["beat", "db"]);
 }
