@@ -70,10 +70,23 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
     }
     let mut plans = Vec::from_iter(groups.iter().map(|group| from_standby(view, group, &copies)));
     if !request.standbys_only {
+        let later_home = |record: VolumeRecord<'_>| {
+            let verdict = copies.verdict(view, &record, slice::from_ref(&from));
+            silent_later_home(&record, copies.of(record.handle), &verdict)
+        };
         for (group, plan) in groups.iter().zip(&mut plans).filter(|(_, plan)| plan.problem.is_none()) {
             if let Some(copy) = records(group).find_map(|record| known_newer_copy(&record, copies.of(record.handle))) {
                 plan.source = None;
                 plan.problem = Some(advise_adoption(copy));
+            } else if request.node.is_some()
+                && let Some(node) = records(group).find_map(later_home).filter(|node| *node != from)
+            {
+                // Giving up one node does not give up the writes of another.
+                plan.source = None;
+                plan.problem = Some(format!(
+                    "it has moved to node {node}, which does not answer and may still be writing to it; start that \
+                     node, or give it up with `copepod volume promote --node {node}`"
+                ));
             }
         }
         prefer_newer_backups(turn, &groups, &mut plans)?;
@@ -204,6 +217,18 @@ fn known_newer_copy<'a>(record: &VolumeRecord<'_>, copies: &[&'a StoredCopy]) ->
     standbys.all(|standby| standby.generation <= generation).then_some(newest)
 }
 
+/// Returns the silent node on which a standby shows the volume to have run since the state's backup.
+fn silent_later_home<'a>(
+    record: &VolumeRecord<'_>,
+    copies: &[&'a StoredCopy],
+    verdict: &CopyVerdict<'_>,
+) -> Option<&'a str> {
+    let CopyVerdict::Awaited(silent) = verdict else { return None };
+    let latest = copies.iter().filter_map(|copy| copy.marker.standby.as_ref()).max_by_key(|it| it.generation)?;
+
+    (latest.generation > record.generation && silent.contains(&latest.source)).then_some(latest.source.as_str())
+}
+
 fn advise_adoption(copy: &StoredCopy) -> String {
     format!("node {} has a newer copy; run `copepod volume adopt {}`", copy.node, copy.id)
 }
@@ -315,6 +340,19 @@ mod tests {
             let standby = StoredCopy { node: "n3".to_owned(), marker, ..StoredCopy::default() };
 
             assert_eq!(known_newer_copy(&record, &[&live, &standby]), is_newer.then_some(&live));
+        }
+    }
+
+    #[test]
+    fn a_standby_of_a_later_generation_leads_to_its_silent_source() {
+        let record = VolumeRecord { node: "n1", handle: "pv", generation: 4, unverified_since: Some(4) };
+
+        for (generation, silent, expected) in [(5, "n3", Some("n3")), (4, "n3", None), (5, "n2", None)] {
+            let mut standby = StoredCopy::default();
+            standby.marker.standby = Some(StandbyMarker { source: "n3".to_owned(), generation, ..Default::default() });
+
+            let verdict = CopyVerdict::Awaited(vec![silent.to_owned()]);
+            assert_eq!(silent_later_home(&record, &[&standby], &verdict), expected);
         }
     }
 }
