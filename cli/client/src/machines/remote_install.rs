@@ -125,7 +125,15 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
     if let Err(failure) = run_installer(&mut shell, &command, token.as_deref(), &route.reached(), progress).await {
         // A joining server becomes ready only when the leader can reach it.
         if cluster.is_some() && wanted.role != InstalledRole::Agent && wanted.passed_value("--listen").is_none() {
-            firewall::check_ports(&mut shell, &program, &route, &[SERVER_PORT], "the other servers need").await.ok();
+            firewall::check_ports(
+                &mut shell,
+                &program,
+                &route,
+                &[SERVER_PORT],
+                "servers need unless they use a private network",
+            )
+            .await
+            .ok();
         }
         return Err(failure);
     }

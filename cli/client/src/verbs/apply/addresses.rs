@@ -222,7 +222,9 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         }
     }
     for manifest in manifests.iter().filter(|it| it.is_of_compose()) {
-        node_ports::print(client, manifest, &mut printed).await?;
+        if let Err(error) = node_ports::print(client, manifest, &mut printed).await {
+            eprintln!("warning: cannot find the addresses of {}: {}", manifest.label(), error.message);
+        }
     }
 
     printed.check(client).await;

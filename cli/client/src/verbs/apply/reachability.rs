@@ -62,7 +62,8 @@ impl PrintedAddresses {
     /// Prints the address, number and protocol of a service's ports. `node` is set if they are those of one node.
     pub fn print_ports(&mut self, service: &str, node: Option<&str>, ports: &[(&str, i64, Option<&str>)]) {
         for (address, number, protocol) in ports.iter().take(PORTS_SHOWN_MAX) {
-            let socket = format!("{address}:{number}");
+            let socket =
+                if address.contains(':') { format!("[{address}]:{number}") } else { format!("{address}:{number}") };
             let parsed = socket.parse::<SocketAddr>().ok();
             let loopback_of = node.filter(|_| parsed.is_some_and(|socket| socket.ip().is_loopback()));
             let protocol = protocol.filter(|protocol| *protocol != "TCP");
