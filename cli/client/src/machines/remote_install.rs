@@ -155,12 +155,7 @@ async fn install(wanted: &RemoteInstall, global: &Global, progress: &mut Install
                 }
             }
             if wanted.role != InstalledRole::Server {
-                println!("open UDP 8471 to 8473 between the nodes for pod traffic (8473 is WireGuard)");
-                let ports = "8471/udp,8472/udp,8473/udp";
-                if let Some(command) = firewall::command_to_open(&mut shell, &program, ports).await? {
-                    println!("  on {}: {command}", shell.destination);
-                    println!("  on the other nodes: `copepod check` prints their commands");
-                }
+                firewall::print_node_ports(&mut shell, &program).await?;
             }
             Ok(())
         }

@@ -42,6 +42,16 @@ pub async fn check_ports(
     Ok(())
 }
 
+/// Prints how to open the ports that nodes need between them.
+pub async fn print_node_ports(shell: &mut RootShell, program: &str) -> CliResult {
+    println!("open UDP 8471 to 8473 between the nodes for pod traffic (8473 is WireGuard)");
+    if let Some(command) = command_to_open(shell, program, "8471/udp,8472/udp,8473/udp").await? {
+        println!("  on {}: {command}", shell.destination);
+        println!("  on the other nodes: `copepod check` prints their commands");
+    }
+    Ok(())
+}
+
 /// Says how to open ports, which are written as `80/tcp`.
 pub async fn advice(shell: &mut RootShell, program: &str, ports: &[String]) -> CliResult<String> {
     let command = command_to_open(shell, program, &ports.join(",")).await?;
@@ -51,7 +61,7 @@ pub async fn advice(shell: &mut RootShell, program: &str, ports: &[String]) -> C
 }
 
 /// Returns `None` if the machine has no firewall, or if its binary is older than 0.5.0.
-pub async fn command_to_open(shell: &mut RootShell, program: &str, ports: &str) -> CliResult<Option<String>> {
+async fn command_to_open(shell: &mut RootShell, program: &str, ports: &str) -> CliResult<Option<String>> {
     let command = shell.run(&format!("{} check --command-to-open {ports} 2>/dev/null", shell_word(program))).await?;
     Ok(command.filter(|command| !command.is_empty()).map(|command| plain(&command)))
 }

@@ -221,12 +221,8 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             }
         }
     }
-    for manifest in manifests.iter().filter(|it| it.is_of_compose()) {
-        if let Err(error) = node_ports::print(client, manifest, &mut printed).await {
-            eprintln!("warning: cannot find the addresses of {}: {}", manifest.label(), error.message);
-        }
-    }
 
+    node_ports::print_all(client, manifests, &mut printed).await;
     printed.check(client).await;
     Ok(())
 }

@@ -16,8 +16,16 @@ use crate::{
     error::CliResult,
 };
 
+pub async fn print_all(client: &Client, manifests: &[ObjectManifest], printed: &mut PrintedAddresses) {
+    for manifest in manifests.iter().filter(|it| it.is_of_compose()) {
+        if let Err(error) = print(client, manifest, printed).await {
+            eprintln!("warning: cannot find the addresses of {}: {}", manifest.label(), error.message);
+        }
+    }
+}
+
 /// Does nothing for an object without such ports.
-pub async fn print(client: &Client, manifest: &ObjectManifest, printed: &mut PrintedAddresses) -> CliResult {
+async fn print(client: &Client, manifest: &ObjectManifest, printed: &mut PrintedAddresses) -> CliResult {
     let mut object = manifest.value();
     if text_at(&object, "spec.type") == "NodePort" {
         object = client.api_for(manifest).get(&manifest.name).await??;
