@@ -174,7 +174,7 @@ fn stopped_reboot(view: &View) -> Option<Symptom> {
 
 fn recent_outage(view: &View, now: Timestamp) -> Option<Symptom> {
     let last =
-        ControlPlaneOutage::all_in(view.object(&ControlPlaneOutage::key())?)?.pop().filter(|last| !last.planned)?;
+        ControlPlaneOutage::all_in(view.object(&ControlPlaneOutage::key())?)?.into_iter().rfind(|it| !it.planned)?;
     let server = Key::new(Resource::known("copepod.io", "servers"), "", last.server.as_str());
     let message = format!("{}. During that time, no pod could be replaced or monitored", last.describe());
     let cure = "it works again; `copepod server list` shows the servers, and their logs the cause";
