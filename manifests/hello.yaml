@@ -68,7 +68,7 @@ spec:
     matchLabels:
       app: hello
 ---
-# The same by its name, at port 80 of every node. For a host with TLS see docs/networking/ingress.md.
+# The same by its name, at port 80 of every node. For a host with TLS see docs/reference/ingress.md.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

@@ -171,7 +171,7 @@ def configuration() -> Json:
 
 def write_configuration() -> None:
     """With the manual's entry for GitHub Actions, at this issuer."""
-    manual = (Path(__file__).parents[2] / "docs/applications/git.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/reference/projects.md").read_text()
     (entry,) = re.findall(r"^   - issuer:.*?(?=^   ```)", manual, re.S | re.M)
     own = f"{Issuer.url}/ci\n       certificateAuthority: {json.dumps(Path('ca.crt').read_text())}"
     head = configuration()

@@ -28,7 +28,8 @@ CERT_MANAGER_PARTS = ("controller", "webhook", "cainjector", "acmesolver")
 
 PEBBLE = {"listenAddress": ":14000", "certificate": "/tls/tls.crt", "privateKey": "/tls/tls.key", "httpPort": 80}
 
-RECIPE = ROOT / "docs/networking/failover.md"
+MANUAL = ROOT / "docs/reference/networking.md"
+RECIPE_HEADING = "### Update DNS records with external-dns"
 
 ZONE = "zone.test"
 KNOT = """
@@ -126,7 +127,8 @@ def cert_manager(site: Site, word: str) -> None:
 
 def recipe_blocks(language: str) -> list[str]:
     """The code blocks of the manual's recipe for external-dns."""
-    return [textwrap.dedent(it) for it in re.findall(rf"(?s)```{language}\n(.*?) *```", RECIPE.read_text())]
+    recipe = MANUAL.read_text().partition(RECIPE_HEADING)[2]
+    return [textwrap.dedent(it) for it in re.findall(rf"(?s)```{language}\n(.*?) *```", recipe)]
 
 
 def follow_recipe(site: Site, verb: str, **replacements: str) -> None:
