@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from qualification.lab import Failure
-from qualification.part import Context, NotRun, Result, table
+from qualification.part import Context, NotRun, Result, passed_of, table
 from qualification.suites import ginkgo_verdicts
 
 # Some of controller-runtime's tests try to download an older kube-apiserver. The one under test needs a default route.
@@ -55,7 +55,9 @@ def compare(context: Context, suites: list[Path], peers: Path, fixture: Path) ->
         missed = [test for test in expected if not ours.get(test)]
         rows.append((suite.stem, len(theirs), len(expected), len(expected) - len(missed)))
         failed += [f"\n- Failed: `{suite.stem}: {test}`" for test in missed]
-    text = table(["Suite", "Tests", "Pass on kube-apiserver", "Of these, pass on Copepod"], rows)
+    n_expected = sum(row[2] for row in rows)
+    text = passed_of(n_expected - len(failed), n_expected) + "\n\n"
+    text += table(["Suite", "Tests", "Pass on kube-apiserver", "Of these, pass on Copepod"], rows)
     return Result(not failed, text + ("\n" + "".join(failed) if failed else ""))
 
 

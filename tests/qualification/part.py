@@ -19,7 +19,7 @@ class NotRun(Exception):
 @dataclass(frozen=True)
 class Result:
     passed: bool
-    # Markdown for the manual.
+    # Markdown for `results.md`.
     text: str
 
 
@@ -68,6 +68,11 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
         return "| " + " | ".join(str(cell).replace("|", "\\|") for cell in cells) + " |"
 
     return "\n".join([line(head), "|---" * len(head) + "|", *map(line, rows)])
+
+
+def passed_of(n_passed: int, n_tests: int) -> str:
+    """The sentence that the manual takes from the result of a suite."""
+    return f"{n_passed} of {n_tests} passed."
 
 
 def number(value: float) -> str:

@@ -3,13 +3,13 @@
 import os
 import re
 
-from qualification.part import Context, NotRun, Result, table
+from qualification.part import Context, NotRun, Result, passed_of, table
 from qualification.suites import Verdicts, e2e_command, e2e_suite, ginkgo_verdicts, prepared
 
 N_NODES = 2
 N_PROCESSES = 4
 
-# The tests that are not selected, and how the manual names them.
+# The tests that are not selected, and how the result names them.
 LEFT_OUT = [
     (r"\[Conformance\]", "the conformance tests, which have their own part"),
     (
@@ -38,7 +38,7 @@ GROUPS = [
     ("`hostPath`, `emptyDir`, PVC protection and others", "", 55),
 ]
 
-# Tests of what Copepod does otherwise on purpose. The manual explains each; any other failure fails the part.
+# Tests of what Copepod does otherwise on purpose. `README.md` explains each; any other failure fails the part.
 DIFFERENCES = ["should transition pod to failed state when attachment limit exceeded"]
 
 
@@ -65,8 +65,12 @@ def judged(verdicts: Verdicts) -> Result:
             remarks.append(f"Only {len(outcomes)} of {n_expected} tests ran: {group}")
     remarks += [f"Not run: {why}" for _, why in LEFT_OUT]
     are_known = all(any(difference in test for difference in DIFFERENCES) for test in failed)
-    text = table(["Tests", "Passed"], rows) + "\n" + "".join(f"\n- {remark}" for remark in remarks)
-    return Result(is_complete and are_known, text)
+    paragraphs = [
+        passed_of(len(verdicts) - len(failed), len(verdicts)),
+        table(["Tests", "Passed"], rows),
+        "\n".join(f"- {remark}" for remark in remarks),
+    ]
+    return Result(is_complete and are_known, "\n\n".join(paragraphs))
 
 
 def storage(context: Context) -> Result:

@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from qualification.lab import Failure, Lab, cluster
-from qualification.part import Context, Result
+from qualification.part import Context, Result, passed_of
 
 CONFORMANCE_TESTS = 446
 GATEWAY_TESTS = 131
@@ -65,7 +65,7 @@ def prepared(context: Context, suite: Path, name: str, *flags: str) -> Iterator[
 def counted(verdicts: Verdicts, needed: float) -> Result:
     failed = sorted(name for name, passed in verdicts if not passed)
     n_passed = len(verdicts) - len(failed)
-    text = f"{n_passed} of {len(verdicts)} passed." + "".join(f"\n- Failed: `{name}`" for name in failed)
+    text = passed_of(n_passed, len(verdicts)) + "".join(f"\n- Failed: `{name}`" for name in failed)
     return Result(n_passed > 0 and n_passed >= needed, text)
 
 

@@ -4,11 +4,14 @@ import os
 import unittest
 from unittest import mock
 
+from qualification import pages
 from qualification.effort import Effort
-from qualification.pages import Outcome, rewritten
+from qualification.pages import Outcome
+from qualification.part import passed_of, table
 from qualification.speed.figures import Figure, Figures, compared
 
-PAGE = "<!-- qualify: a -->\n<!-- end -->\ntext\n<!-- qualify: b -->\n<!-- end -->\n"
+GETS = "GET of different objects"
+UPDATE = "run `./tests/qualify BINARY --write`"
 
 
 def rounds(unit: str, *values: float, is_bound: bool = False) -> list[Figures]:
@@ -29,18 +32,41 @@ class Comparisons(unittest.TestCase):
 
 
 class Pages(unittest.TestCase):
-    def test_a_shared_version_is_named_once(self) -> None:
-        page = rewritten(PAGE, {"a": Outcome("1.0", "passed", "A"), "b": Outcome("1.0", "failed", "B")})
-        self.assertEqual(page.count("1.0"), 1)
-        self.assertIn("`b`: failed.\n\nB", page)
-        self.assertEqual(rewritten(page, {}), page)
-
     def test_an_older_result_keeps_its_version(self) -> None:
-        old = rewritten(PAGE, {"a": Outcome("1.0", "passed", "A"), "b": Outcome("1.0", "passed", "B")})
-        mixed = rewritten(old, {"a": Outcome("2.0", "passed", "A")})
-        self.assertIn("Version 2.0, `a`: passed.\n\nA", mixed)
-        self.assertIn("Version 1.0, `b`: passed.\n\nB", mixed)
-        self.assertEqual(rewritten(mixed, {"b": Outcome("2.0", "passed", "B")}), old.replace("1.0", "2.0"))
+        first = {"a": Outcome("1.0, commit 1", "passed", "A\n\n- one"), "b": Outcome("1.0, commit 1", "failed", "")}
+        second = {"b": Outcome("2.0, commit 2", "passed", "B"), "c": Outcome("2.0, commit 2", "passed", "")}
+        page = pages.with_results(pages.with_results("# Results\n", first), second)
+        self.assertTrue(page.startswith("# Results\n\n## a\n\nVersion 1.0, commit 1: passed.\n\nA\n"))
+        self.assertEqual(pages.read_results(page), first | second)
+
+    def test_a_headline_has_the_figures_of_its_row_and_no_commit(self) -> None:
+        text = table(["Workload", "Copepod", "Peer 3"], [["create", "9/s", "1/s"], [GETS, "8/s", "2/s"]])
+        rows = pages.benchmarks({"api": Outcome("1.0, commit 1", "passed", text)}).splitlines()[2:]
+        self.assertEqual(
+            [row.split(" | ", 1)[1] for row in rows], ["9/s | Peer 3: 1/s | 1.0 |", "8/s | Peer 3: 2/s | 1.0 |"]
+        )
+
+        with self.assertRaisesRegex(ValueError, GETS):
+            pages.benchmarks({"api": Outcome("1.0", "passed", text.replace(GETS, "renamed"))})
+
+    def test_a_failed_part_shows_no_figures_in_the_manual(self) -> None:
+        benchmark = Outcome("1.0", "failed", table(["Work", "Copepod", "Peer"], [["time", "1 s", "2 s"]]))
+        self.assertTrue(pages.benchmarks({"image": benchmark}).endswith("| failed | – | 1.0 |"))
+
+        for state, result in (("passed", "3 of 3 passed"), ("failed", "failed")):
+            rows = pages.compatibility({"ingress": Outcome("1.0", state, passed_of(3, 3))})
+            self.assertTrue(rows.endswith(f"| {result} | 1.0 |"))
+
+    def test_the_manual_shows_the_recorded_results(self) -> None:
+        results = pages.RESULTS.read_text()
+        self.assertEqual(pages.with_results(results, {}), results)
+
+        outcomes = pages.read_results(results)
+        for file, derive in (
+            (pages.BENCHMARKS_PAGE, pages.benchmarks),
+            (pages.COMPATIBILITY_PAGE, pages.compatibility),
+        ):
+            self.assertEqual(pages.TABLE.findall(file.read_text()), [derive(outcomes) + "\n"], UPDATE)
 
 
 class QuickLooks(unittest.TestCase):

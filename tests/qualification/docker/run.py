@@ -29,7 +29,7 @@ from qualification.docker.scenarios import (
 from qualification.docker.sides import CopepodProject, DockerProject
 from qualification.effort import Effort
 from qualification.lab import ROOT, Failure, cluster
-from qualification.part import Context, Result, table
+from qualification.part import Context, Result, passed_of, table
 from qualification.speed.processes import network
 
 # Each public function of these modules is a scenario.
@@ -150,7 +150,6 @@ def report(verdicts: list[Verdict], docker_version: str) -> Result:
     groups: dict[str, list[Verdict]] = {}
     for verdict in verdicts:
         groups.setdefault(group_of(verdict.scenario), []).append(verdict)
-    groups["all"] = verdicts
 
     rows = []
     for group, members in groups.items():
@@ -159,7 +158,7 @@ def report(verdicts: list[Verdict], docker_version: str) -> Result:
 
     failures = [f"- `{name_of(verdict.scenario)}`: {verdict.problems[0]}" for verdict in verdicts if verdict.problems]
     paragraphs = [
-        f"The reference is Docker Engine {docker_version}.",
+        f"{passed_of(len(verdicts) - len(failures), len(verdicts))} The reference is Docker Engine {docker_version}.",
         table(("Subject", "Scenarios", "Passed", "Passed with a listed difference"), rows),
         "\n".join(failures),
     ]

@@ -11,7 +11,7 @@ from pathlib import Path
 from qualification.control_plane import PROGRAMS, control_plane
 from qualification.effort import Effort
 from qualification.lab import cluster
-from qualification.part import Context, Result, table
+from qualification.part import Context, Result, passed_of, table
 from qualification.speed.processes import version_of
 from qualification.twins.autoscaler_stories import Queue, autoscaler
 from qualification.twins.clock import Clock
@@ -62,7 +62,8 @@ def twins(context: Context) -> Result:
         tallies += check_placement(context, both)
 
     head = ["Subject", "Cases", "Passed", "Of these, with an intentional difference"]
-    text = f"The peer is Kubernetes {version_of(programs / 'kube-apiserver', '--version')}.\n\n"
+    text = passed_of(sum(tally.row[2] for tally in tallies), sum(tally.row[1] for tally in tallies))
+    text += f" The peer is Kubernetes {version_of(programs / 'kube-apiserver', '--version')}.\n\n"
     text += table(head, [tally.row for tally in tallies])
 
     failures = [f"- Failed: {failure}" for tally in tallies for failure in tally.failures]
