@@ -1,5 +1,5 @@
-# For `promtool test rules`: each rule of docs/operations/prometheus-rules.yaml is quiet for half an hour, and then fires.
-rule_files: [../docs/operations/prometheus-rules.yaml]
+# For `promtool test rules`: each rule of docs/reference/prometheus-rules.yaml is quiet for half an hour, and then fires.
+rule_files: [../docs/reference/prometheus-rules.yaml]
 tests:
   - interval: 1m
     input_series:

@@ -1,6 +1,6 @@
 # PostgreSQL that loses no acknowledged write when a node dies: three members under Patroni, each with a local volume.
 # It needs three nodes, the image of the Dockerfile beside this file, and a Secret `postgres` with the keys `superuser`,
-# `replication` and `patroni`. docs/storage/postgresql.md has the steps.
+# `replication` and `patroni`. docs/reference/storage.md has the steps.
 #
 # Patroni keeps its state in ConfigMaps. Its other choice, Endpoints, needs a permission that the admin of a namespace lacks.
 apiVersion: v1

@@ -31,7 +31,7 @@ UPSTREAM = os.path.abspath(sys.argv[2]) if sys.argv[2:] else None
 CURVES = {"P-256": 32, "P-384": 48, "P-521": 66}
 ABSENT = object()
 
-# Tokens that only kube-apiserver accepts, or of which it makes an empty group; docs/security/oidc.md lists them.
+# Tokens that only kube-apiserver accepts, or of which it makes an empty group; docs/reference/access.md lists them.
 STRICTER = {"ES512", "short RSA key", "system group", 'plain: email ""', "plain: email null"}
 STRICTER |= {'plain: groups ""', 'plain: groups ["a", ""]'}
 

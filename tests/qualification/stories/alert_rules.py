@@ -13,7 +13,7 @@ from qualification.stories.witnesses import Fault, Record
 OWED_ALERTS = Check(3, "faults whose alert had to reach the receiver")
 CHECKS = (OWED_ALERTS,)
 
-# How long each alert waits, from "When an alert arrives" in docs/operations/alerts.md.
+# How long each alert waits, from "Alert rules" in docs/reference/monitoring.md.
 WAIT_SECONDS = {
     "ServerDiskFull": 0,
     "NodeFilesystemAlmostOutOfSpace": 0,

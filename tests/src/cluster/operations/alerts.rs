@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::crash;
 use crate::cluster::harness::{BUSYBOX, LabCluster, fetch, hello_manifest, run, string, text, within};
 
-const RULES: &str = include_str!("../../../../docs/operations/prometheus-rules.yaml");
+const RULES: &str = include_str!("../../../../docs/reference/prometheus-rules.yaml");
 
 /// This machine's address in the lab.
 fn host_address(cluster: &LabCluster) -> String {

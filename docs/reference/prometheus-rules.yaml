@@ -1,5 +1,5 @@
 # Prometheus alerting rules for what kube-prometheus has no rules for: Raft, the disks of nodes, and the gateway.
-# They expect the jobs that prometheus.md describes. With the Prometheus operator, use this as the spec of a PrometheusRule.
+# They expect the jobs that monitoring.md describes. With the Prometheus operator, use this as the spec of a PrometheusRule.
 groups:
   - name: copepod
     rules:
