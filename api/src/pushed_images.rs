@@ -42,6 +42,9 @@ pub const KEEPERS_MAX: usize = 8;
 /// How much of a blob one request carries: below the limit of a body, and quick enough not to delay heartbeats.
 pub const CHUNK_BYTES: usize = 2 << 20;
 
+/// The size of the pieces into which a client cuts a blob. An interrupted push loses the pieces that are in flight.
+pub const PIECE_BYTES: usize = 1 << 20;
+
 /// The part of a PushedImage that is not metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -211,6 +214,45 @@ pub struct PushedBlob {
     pub size: u64,
 }
 
+/// A blob whose pieces were sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PiecedBlob {
+    pub blob: PushedBlob,
+    /// The digests of the pieces, in order.
+    pub pieces: Vec<String>,
+}
+
+/// What a namespace has on a node, and a push therefore does not have to read or send.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushInventory {
+    pub layers: Vec<VerifiedLayer>,
+    /// The digests of the pieces that unfinished pushes have left.
+    pub pieces: Vec<String>,
+}
+
+/// A layer of a sealed image.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VerifiedLayer {
+    pub blob: PushedBlob,
+    /// The digest of the uncompressed archive.
+    pub diff_id: String,
+}
+
+/// The response to the request that begins a push.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PushReceiver {
+    pub node: String,
+    pub architecture: Option<String>,
+    /// For each blob of the request, the offset at which it continues, or `None` if it is complete.
+    pub offsets: Vec<Option<u64>>,
+    /// Present if the client asked for it, and both the server and the node accept pieces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inventory: Option<PushInventory>,
+}
+
 /// What a server asks of a node. The node reveals only what this namespace may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageContentRequest {
@@ -228,7 +270,11 @@ pub enum ImageContentOperation {
     Offsets,
     /// The body is a chunk. The answer is the offset at which the blob goes on, or `null`.
     Write { blob: PushedBlob, offset: u64 },
-    /// Verifies that an image is whole. The answer is its size.
+    /// The answer is a `PushInventory`. Agents before version 0.5.0 reject this operation and the next.
+    Inventory,
+    /// The body is a piece of a blob, compressed with zstd.
+    Piece,
+    /// Verifies that an image is whole. The answer is its size. The body is empty, or a list of `PiecedBlob` to join first.
     Seal { manifest: String },
     /// The answer is a chunk of a blob of a sealed image.
     Read { manifest: String, digest: String, offset: u64 },

@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use copepod_client::{
     connection::{Global, connect},
-    deploy::image::{login, push},
+    deploy::image::{login, source},
     error::{CliError, CliResult},
     machines::{
         remote_install::{InstalledRole, SshArgs},
@@ -121,7 +121,7 @@ enum PortableBackupCommand {
 enum PortableImageCommand {
     /// Push an image to a cluster namespace without using a registry
     #[command(after_help = "Examples:\n  docker build -t web:1 .\n  copepod image push web:1")]
-    Push(push::ImagePushArgs),
+    Push(source::ImagePushArgs),
     /// Store or replace a namespace's login for a private registry
     Login(login::ImageLoginArgs),
 }
@@ -161,7 +161,7 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
         PortableCommand::Image(PortableImageCommand::Push(wanted)) => {
             let client = connect(&global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
-            push::push_all(&client, namespace, wanted, None).await.map(drop)
+            source::push_all(&client, namespace, wanted, None).await
         }
         PortableCommand::Config(command) => contexts::run(command, &global),
         PortableCommand::Report(args) => report::run(args, &global, async || Ok(None)).await,

@@ -8,7 +8,10 @@ use std::{
 use clap::{Args, Subcommand};
 use copepod_client::{
     connection::{Global, connect, find_kubeconfig},
-    deploy::image::{LocalImages, login, push},
+    deploy::image::{
+        login,
+        source::{self, LocalImages},
+    },
     error::{CliError, CliResult, ErrorContext},
     os::paths::{self, IMAGES_DIR},
 };
@@ -39,7 +42,7 @@ enum ImageCommand {
   docker build -t web:1 .
   copepod image push web:1
   copepod image push web.tar --name web:1 -n shop")]
-    Push(push::ImagePushArgs),
+    Push(source::ImagePushArgs),
     /// Store or replace a namespace's login for a private registry
     Login(login::ImageLoginArgs),
     /// List the images in this machine's store
@@ -123,7 +126,7 @@ async fn run_verb(verb: ImageCommand, directory: PathBuf, global: &Global) -> Cl
         ImageCommand::Push(wanted) => {
             let client = connect(global).await?;
             let namespace = global.namespace.as_deref().unwrap_or(client.namespace());
-            push::push_all(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await.map(drop)
+            source::push_all(&client, namespace, wanted, Some(local_images(directory.clone(), global))).await
         }
         ImageCommand::Login(args) => login::run(args, &connect(global).await?, global.namespace.as_deref()).await,
         ImageCommand::Build(build) => make(&open()?, build),

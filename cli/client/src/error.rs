@@ -41,6 +41,8 @@ pub enum FailureCause {
     UnknownName,
     /// A workload or Service exists, but currently has no pods.
     NoPods,
+    /// A node no longer has a part of an image that was sent to it.
+    UploadLost,
 }
 
 pub type CliResult<T = ()> = Result<T, CliError>;

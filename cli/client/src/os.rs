@@ -18,7 +18,10 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-use std::{io::Write, path::Path};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
 use copepod_base::{AtomicFile, Durability};
 
@@ -43,6 +46,13 @@ pub const NULL_DEVICE: &str = if cfg!(windows) { "NUL" } else { "/dev/null" };
 
 pub const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
 
+/// Returns a directory in the user's cache, or `None` if root would leave its files in the home of another user.
+pub fn cache_directory(name: &str) -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let caches = configured.or_else(|| Some(home_directory()?.join(".cache")))?;
+    Some(caches.join("copepod").join(name)).filter(|directory| !is_foreign_to_root(directory))
+}
+
 /// Only local clusters need sudo, and these systems have none.
 #[cfg(not(target_os = "linux"))]
 pub fn sudo_user() -> Option<String> {
@@ -50,7 +60,7 @@ pub fn sudo_user() -> Option<String> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn as_caller<T: Send>(work: impl FnOnce(Option<std::path::PathBuf>) -> CliResult<T> + Send) -> CliResult<T> {
+pub fn as_caller<T: Send>(work: impl FnOnce(Option<PathBuf>) -> CliResult<T> + Send) -> CliResult<T> {
     work(home_directory())
 }
 

@@ -5,12 +5,13 @@ use copepod_api::{
     Status,
     compose::lifecycle::ImageMetadata,
     decode::BODY_BYTES_MAX,
-    pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PushedBlob},
+    pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PiecedBlob, PushedBlob},
 };
 use copepod_image_manager::ImageManager;
 use copepod_images::{Digest, ImageError, PullError, PullProgress, PushedBlobs, SizedBlob};
 use copepod_proto::nodes::TunnelData;
 use k8s_openapi::api::core::v1::Secret;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tonic::Streaming;
 
@@ -146,12 +147,17 @@ fn carry_out(
     let sized = |blob: &PushedBlob| Ok::<SizedBlob, ImageError>((blob.digest.parse()?, blob.size));
     let answer = match request.operation {
         ImageContentOperation::Offsets => {
-            let listed: Vec<PushedBlob> = serde_json::from_slice(body)
-                .map_err(|error| ImageError::Malformed(format!("invalid blob list: {error}")))?;
+            let listed: Vec<PushedBlob> = parse(body, "the list of blobs")?;
             json!(blobs.offsets(namespace, &listed.iter().map(sized).collect::<Result<Vec<_>, _>>()?)?)
         }
         ImageContentOperation::Write { blob, offset } => json!(blobs.write(namespace, &sized(&blob)?, offset, body)?),
+        ImageContentOperation::Inventory => json!(blobs.inventory(namespace)?),
+        ImageContentOperation::Piece => json!({"digest": blobs.write_piece(namespace, body)?}),
         ImageContentOperation::Seal { manifest } => {
+            if !body.is_empty() {
+                blobs.join(namespace, &parse::<Vec<PiecedBlob>>(body, "the list of pieces")?)?;
+            }
+
             let manifest = manifest.parse()?;
             if !blobs.is_sealed(namespace, &manifest) {
                 blobs.verify(namespace, &manifest)?;
@@ -172,4 +178,8 @@ fn carry_out(
         }
     };
     Ok(answer.to_string().into_bytes())
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, ImageError> {
+    serde_json::from_slice(body).map_err(|error| ImageError::Malformed(format!("failed to parse {what}: {error}")))
 }

@@ -30,13 +30,15 @@ pub struct BlobStore {
     dir: Arc<PathBuf>,
     /// What images have to be for.
     pub platform: Platform,
+    /// Whether a blob is synced before it gets its name.
+    is_synced: bool,
 }
 
 impl BlobStore {
     /// Opens the store in `dir`, and creates it if it does not exist.
     pub fn open(dir: &Path) -> Result<BlobStore, ImageError> {
         let dir = std::path::absolute(dir).map_err(ImageError::io(format!("the image store {}", dir.display())))?;
-        let store = BlobStore { dir: Arc::new(dir), platform: Platform::here() };
+        let store = BlobStore { dir: Arc::new(dir), platform: Platform::here(), is_synced: true };
         store.create_directories(&["", "blobs/sha256", "ingest"])?;
         Ok(store)
     }
@@ -52,6 +54,11 @@ impl BlobStore {
     /// The same store, for images that are to run on another machine.
     pub fn for_architecture(self, name: &str) -> BlobStore {
         BlobStore { platform: Platform { architecture: architecture(name) }, ..self }
+    }
+
+    /// The same store, for blobs that do not have to survive a power cut.
+    pub fn without_syncs(self) -> BlobStore {
+        BlobStore { is_synced: false, ..self }
     }
 
     pub fn dir(&self) -> &Path {
@@ -208,7 +215,7 @@ impl Ingest {
 
     /// Syncs and closes the file.
     pub fn close(&mut self) -> Result<(), ImageError> {
-        match self.file.take() {
+        match self.file.take().filter(|_| self.store.is_synced) {
             Some(file) => file.sync_all().map_err(ImageError::io(self.path.display().to_string())),
             None => Ok(()),
         }
@@ -226,7 +233,13 @@ impl Ingest {
             )));
         }
         self.close()?;
-        publish(&self.path, &self.store.blob_path(&digest))?;
+
+        let path = self.store.blob_path(&digest);
+        if self.store.is_synced {
+            publish(&self.path, &path)?;
+        } else {
+            fs::rename(&self.path, &path).map_err(ImageError::io(path.display().to_string()))?;
+        }
         self.finished = true;
         Ok(digest)
     }

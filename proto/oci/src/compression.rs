@@ -1,4 +1,4 @@
-//! Decompresses layers and archives.
+//! Decompresses layers and archives, and compresses the pieces in which a push sends them.
 
 use std::io::{self, Read};
 
@@ -21,4 +21,14 @@ pub fn decompress<'a, R: Read + 'a>(mut reader: R) -> io::Result<Box<dyn Read + 
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Box::new(zstd::Decoder::new(whole)?),
         _ => Box::new(whole),
     })
+}
+
+/// Compresses about as well as gzip, several times as fast. Data that is already compressed costs almost no time.
+pub fn compress_piece(piece: &[u8]) -> io::Result<Vec<u8>> {
+    zstd::bulk::compress(piece, zstd::DEFAULT_COMPRESSION_LEVEL)
+}
+
+/// Fails if the piece has more than `limit` bytes.
+pub fn decompress_piece(compressed: &[u8], limit: usize) -> io::Result<Vec<u8>> {
+    zstd::bulk::decompress(compressed, limit)
 }

@@ -31,7 +31,7 @@ impl StoredImage {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layer {
     /// The layer as the registry stores it, mostly compressed.
     pub blob: Digest,

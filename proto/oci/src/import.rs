@@ -12,16 +12,13 @@ use std::{
 };
 
 use serde::Deserialize;
-use serde_json::json;
 use tar::{Archive, EntryType};
 
 use crate::{
     BlobStore, Digest, ImageError, Reference, StoredImage,
     blob_store::{Ingest, read_bounded},
     decompress,
-    manifest::{
-        Configuration, Descriptor, INDEX_DEPTH_MAX, ManifestOrIndex, OCI_CONFIG, OCI_LAYER_TAR, OCI_MANIFEST, parse,
-    },
+    manifest::{Configuration, Descriptor, INDEX_DEPTH_MAX, ManifestOrIndex, parse, plain_manifest},
 };
 
 /// The annotations in which tools store an image's name, the complete name first.
@@ -221,15 +218,9 @@ impl Import<'_> {
             self.take(&digest)?;
             let blob = self.store.blob_path(&digest);
             let size = blob.metadata().map_err(ImageError::io(blob.display().to_string()))?.len();
-            layers.push(json!({ "mediaType": OCI_LAYER_TAR, "digest": digest, "size": size }));
+            layers.push((digest, size));
         }
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": OCI_MANIFEST,
-            "config": { "mediaType": OCI_CONFIG, "digest": config, "size": configuration.len() },
-            "layers": layers,
-        });
-        let manifest = self.store.put(manifest.to_string().as_bytes())?;
+        let manifest = self.store.put(&plain_manifest(&(config, configuration.len() as u64), &layers))?;
         self.store.image_for_this_machine(&manifest, &format!("{} in {}", saved.config, self.what))
     }
 
@@ -296,6 +287,12 @@ fn read_archive(store: &BlobStore, reader: &mut dyn Read, what: &str) -> Result<
                          for a root file system"
                     )));
                 }
+                let named = path.strip_prefix("blobs/sha256/").and_then(|hex| format!("sha256:{hex}").parse().ok());
+                if let Some(digest) = named.filter(|digest| store.has_blob(digest)) {
+                    files.by_path.insert(path, digest);
+                    continue;
+                }
+
                 let mut ingest = store.ingest_all(&mut entry)?;
                 ingest.close()?;
                 let digest = ingest.digest();

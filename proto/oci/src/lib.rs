@@ -12,7 +12,7 @@ pub mod manifest;
 pub mod reference;
 
 pub use blob_store::{BlobStore, SizedBlob};
-pub use compression::decompress;
+pub use compression::{compress_piece, decompress, decompress_piece};
 pub use digest::Digest;
 pub use error::ImageError;
 pub use image::{ImageRunConfig, Layer, StoredImage};

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::json;
 
-use crate::{Digest, ImageError};
+use crate::{Digest, ImageError, SizedBlob};
 
 /// Registries refuse manifests above four megabytes. A configuration also holds a history and labels.
 pub const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -83,6 +84,21 @@ impl ManifestOrIndex {
             _ => Err(ImageError::Malformed(format!("{what} is neither an image manifest nor an image index"))),
         }
     }
+}
+
+/// Writes a manifest that depends only on its blobs, so that an image has the same digest whichever program exported it.
+/// Every layer gets the same media type, because nodes detect the compression by the content.
+pub fn plain_manifest(config: &SizedBlob, layers: &[SizedBlob]) -> Vec<u8> {
+    let describe = |kind: &str, (digest, size): &SizedBlob| json!({"mediaType": kind, "digest": digest, "size": size});
+    let layers: Vec<_> = layers.iter().map(|layer| describe(OCI_LAYER_TAR, layer)).collect();
+
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": OCI_MANIFEST,
+        "config": describe(OCI_CONFIG, config),
+        "layers": layers,
+    });
+    manifest.to_string().into_bytes()
 }
 
 /// An image's configuration: how to run it, and what its layers unpack to.

@@ -1,8 +1,32 @@
 //! Builds images with the engines of this machine, pushes them to a cluster, and stores logins for registries.
 
 pub mod builders;
+pub mod engine;
 pub mod login;
+mod loopback_registry;
+mod pieces;
+mod progress;
 pub mod push;
-mod source;
+pub mod source;
+mod staging;
+pub mod upload;
 
-pub use source::LocalImages;
+use std::io;
+
+use ring::rand::SystemRandom;
+
+use crate::error::{CliResult, ErrorContext};
+
+/// Runs blocking work on a thread that nobody joins, so that an interruption ends the command even if the work does not end.
+async fn detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> CliResult<T> {
+    let (done, outcome) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || done.send(work()).ok());
+    outcome.await.context("failed to read the image")
+}
+
+/// Returns a name that nobody can guess.
+fn unique_name(prefix: &str) -> io::Result<String> {
+    let random =
+        ring::rand::generate::<[u8; 16]>(&SystemRandom::new()).map_err(|_| io::Error::other("no randomness"))?;
+    Ok(format!("{prefix}{}", copepod_api::hex(&random.expose())))
+}

@@ -29,10 +29,7 @@ use crate::{
     connection::Client,
     deploy::{
         self, ApplyOptions, gather,
-        image::{
-            builders::{self, ImageBuilder},
-            push,
-        },
+        image::{builders, engine::ImageEngine, push},
         releases::{follow::ReleaseFollower, turns},
         seed,
         send::{AppliedManifests, Transactions, one_by_one},
@@ -73,7 +70,7 @@ pub struct Apply {
     build: bool,
     /// Image builder to use [default: the first one available]
     #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
-    builder: Option<ImageBuilder>,
+    builder: Option<ImageEngine>,
     /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "waits")]
     timeout: Option<Duration>,

@@ -7,7 +7,7 @@ use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation, size_for_people};
 use copepod_backup::{BackupSource, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
     connection::{Client, liveness::while_running, streams::ChunkReader},
-    deploy::image::push::ImageUpload,
+    deploy::image::upload::ImageUpload,
     error::{CliError, CliResult, refused},
     volumes::volume_operations,
 };

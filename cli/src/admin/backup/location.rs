@@ -1,7 +1,7 @@
 //! Tells repositories of backups from files, and opens them.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -34,7 +34,7 @@ pub fn open_or_create(flags: &RepositoryArgs, place: &Path, runtime: Handle) -> 
     let place = text_of(place)?;
     let destination = BackupDestination { place, access: &flags.access(place)?, runtime };
     let repository = destination.open_or_create().inspect(report_retries).context(place)?;
-    match cache_directory() {
+    match os::cache_directory("backup-cache") {
         Some(directory) => Ok(repository.with_cache(directory)),
         None => Ok(repository),
     }
@@ -50,13 +50,6 @@ fn report_retries(repository: &BackupRepository) {
         }
         true
     });
-}
-
-/// Returns `None` if root would leave its files in the home of another user.
-fn cache_directory() -> Option<PathBuf> {
-    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let caches = configured.or_else(|| Some(os::home_directory()?.join(".cache")))?;
-    Some(caches.join("copepod/backup-cache")).filter(|directory| !os::is_foreign_to_root(directory))
 }
 
 fn text_of(place: &Path) -> CliResult<&str> {

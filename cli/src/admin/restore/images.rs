@@ -13,7 +13,7 @@ use copepod_api::{
 };
 use copepod_backup::{BackupReader, ObjectSource, SavedImage, size_for_people};
 use copepod_client::{
-    deploy::image::push::ImageUpload,
+    deploy::image::upload::ImageUpload,
     error::{CliError, CliResult, ErrorContext},
 };
 use k8s_openapi::api::core::v1::Namespace;
@@ -182,15 +182,15 @@ impl ImageRestore<'_> {
         self.ensure_namespace(&image.namespace)?;
         let first = upload(first);
         let begun = self.cluster.wait(first.begin(&image.blobs))?;
-        for (blob, offset) in image.blobs.iter().zip(begun["offsets"].as_array().into_iter().flatten()) {
-            self.send_blob(&first, blob, offset.as_u64(), content)?;
+        for (blob, offset) in image.blobs.iter().zip(begun.offsets) {
+            self.send_blob(&first, blob, offset, content)?;
         }
         for object in lacking {
             // A commit names the manifest, and would undo a push that has come meanwhile.
             self.is_on_nodes(image, &object.name)?;
-            self.cluster.wait(upload(object).commit(&object.spec.image, &image.manifest))?;
+            self.cluster.wait(upload(object).commit(&object.spec.image, &image.manifest, &[]))?;
         }
-        Ok(format!("{size}, restored on node {}", begun["node"].as_str().unwrap_or_default()))
+        Ok(format!("{size}, restored on node {}", begun.node))
     }
 
     /// Reads the whole blob from `content`, and sends what the node lacks. The node verifies it.

@@ -3,8 +3,10 @@
 //! | request | what it does |
 //! |---|---|
 //! | `POST` with a list of blobs | names the node that takes the push, and where each blob goes on |
-//! | `PUT ?digest&size&offset` | a chunk |
-//! | `POST ?image&manifest` | has the node verify the image, and then writes the object of the tag or the pin |
+//! | `POST ?inventory` | does the same, and lists the layers and pieces that the namespace has on that node |
+//! | `PUT ?piece` | a piece of a blob, in any order |
+//! | `PUT ?digest&size&offset` | the next chunk of a blob |
+//! | `POST ?image&manifest` | has the node join pieces and verify the image, and then writes the object of the tag or the pin |
 //! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
 //! | `GET ?offer` | for a pulled image: a node that has it |
 //! | `GET ?node&digest&offset` | a chunk, from that node |
@@ -21,13 +23,14 @@ use copepod_access::{AccessRequest, RequestAttributes, node_authorizer};
 use copepod_api::{
     Key, Object, Patch, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, WriteOptions,
     pushed_images::{
-        self, CONTENT, COPIES, ImageContentOperation, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushedBlob, PushedImage,
-        PushedImageSpec,
+        self, CONTENT, COPIES, ImageContentOperation, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushReceiver,
+        PushedBlob, PushedImage, PushedImageSpec,
     },
     resource::{NAMESPACES, NODES},
 };
 use copepod_store::View;
 use http::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::image_chunks::{PushedImageReader, ask};
@@ -85,7 +88,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
         Method::GET => return Ok(response::typed(200, "application/octet-stream", call.read().await?)),
         Method::PATCH => call.confirm().await?,
         Method::PUT => call.write(body.bytes.clone()).await?,
-        _ if call.query.text("manifest").is_some() => call.commit().await?,
+        _ if call.query.text("manifest").is_some() => call.commit(body.bytes.clone()).await?,
         _ => call.begin(body.bytes.clone()).await?,
     };
     Ok(response::value(200, &answer, Encoding::Json))
@@ -129,17 +132,33 @@ impl Call<'_> {
     async fn begin(&self, blobs: Bytes) -> StatusResult<Value> {
         let node = self.receiver()?;
         let offsets = self.ask_for_value(node, ImageContentOperation::Offsets, blobs).await?;
-        let architecture = node.meta.labels.get("kubernetes.io/arch");
-        Ok(json!({"node": node.key.name(), "architecture": architecture, "offsets": offsets}))
+
+        let mut inventory = None;
+        if self.query.text("inventory").is_some() {
+            match self.ask_for_value(node, ImageContentOperation::Inventory, Bytes::new()).await {
+                Ok(listed) => inventory = Some(listed),
+                // The agent is of an earlier version.
+                Err(refusal) if refusal.code() == 400 => (),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+
+        let architecture = node.meta.labels.get("kubernetes.io/arch").map(|name| name.to_string());
+        Ok(json!(PushReceiver { node: node.key.name().to_owned(), architecture, offsets, inventory }))
     }
 
     async fn write(&self, chunk: Bytes) -> StatusResult<Value> {
+        if self.query.text("piece").is_some() {
+            return self.ask_for_value(self.receiver()?, ImageContentOperation::Piece, chunk).await;
+        }
+
         let blob = PushedBlob { digest: self.text("digest")?, size: self.number("size")? };
         let write = ImageContentOperation::Write { blob, offset: self.number("offset")? };
-        Ok(json!({"offset": self.ask_for_value(self.receiver()?, write, chunk).await?}))
+        let offset: Option<u64> = self.ask_for_value(self.receiver()?, write, chunk).await?;
+        Ok(json!({"offset": offset}))
     }
 
-    async fn commit(&self) -> StatusResult<Value> {
+    async fn commit(&self, pieced: Bytes) -> StatusResult<Value> {
         let (image, manifest) = (self.text("image")?, self.text("manifest")?);
         let mut annotations = serde_json::Map::new();
         if let Some((tag, _)) = pushed_images::unpinned(&image).filter(|(_, pinned)| *pinned == manifest)
@@ -155,7 +174,7 @@ impl Call<'_> {
         };
         let node = self.receiver()?;
         let seal = ImageContentOperation::Seal { manifest: manifest.clone() };
-        let size = self.ask_for_value(node, seal, Bytes::new()).await?.as_u64().unwrap_or_default();
+        let size = self.ask_for_value(node, seal, pieced).await?;
         let keeper = ImageKeeper { name: node.key.name().to_owned(), manifest: manifest.clone() };
         let spec = PushedImageSpec { image, manifest, size };
         let existed = self.view.object(&self.key).is_some();
@@ -226,7 +245,12 @@ impl Call<'_> {
         image.read(self.text("manifest")?, self.text("digest")?, self.number("offset")?).await
     }
 
-    async fn ask_for_value(&self, node: &Object, operation: ImageContentOperation, body: Bytes) -> StatusResult<Value> {
+    async fn ask_for_value<T: DeserializeOwned>(
+        &self,
+        node: &Object,
+        operation: ImageContentOperation,
+        body: Bytes,
+    ) -> StatusResult<T> {
         serde_json::from_slice(
             &ask(&*self.front.tunnels, &self.view, self.key.namespace(), node, operation, body, WRITE_MAX).await?,
         )

@@ -6,6 +6,7 @@
 //!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace; the
 //!                                                 file is empty, or has the name of the image's repository
 //!                           <hex>.offer           the manifest or index <hex> was pulled, not pushed (`offers`)
+//!                           piece.<hex>           a part of a blob that is arriving (`pieces`)
 //! pushed/<node>/<namespace>.uid                   the uid of the namespace that last pushed
 //! ```
 //! A namespace has a blob only if it has sent its bytes, to this node or another: to know a digest is not enough. These
@@ -13,6 +14,7 @@
 //! mounted they are linked into `blobs`.
 
 pub(crate) mod offers;
+mod pieces;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +42,7 @@ use copepod_oci::{
 use copepod_settings::ImageRetention;
 
 use crate::{
-    Digest, ImageError, Store, StoredImage,
+    Digest, ImageError, Layer, Store, StoredImage,
     store::{
         garbage_collection::{name, remove_file, repository_of},
         layers::{is_whole, unpack_once},
@@ -292,7 +294,8 @@ impl PushedBlobs {
 
     fn make_room(&self, dir: &Path, size: u64) -> Result<(), ImageError> {
         fs::create_dir_all(dir).map_err(ImageError::io(dir.display().to_string()))?;
-        let files = children(dir);
+        let mut files = children(dir);
+        files.retain(|path| hex_of(path) != pieces::PIECE);
         let final_size = |path: &PathBuf| name(path).split('.').nth(1)?.parse().ok();
         let taken: u64 = files.iter().filter_map(|path| final_size(path).or_else(|| length(path))).sum();
         if taken.saturating_add(size) <= self.limits.bytes && files.len() < self.limits.files {
@@ -379,7 +382,13 @@ impl PushedBlobs {
     pub fn verify(&self, namespace: &str, manifest: &Digest) -> Result<(), ImageError> {
         let mut left = self.limits.unpacked_bytes;
         let mut to_unpack = 0;
+        let verified = self.verified_layers(namespace)?;
         for layer in self.image(namespace, manifest)?.layers {
+            if verified.contains(&layer) {
+                to_unpack += if is_whole(&self.store.layer_dir(&layer.diff_id))? { 0 } else { layer.size };
+                continue;
+            }
+
             let damaged = |error: io::Error| ImageError::Malformed(format!("layer {}: {error}", layer.blob));
             let file = BufReader::with_capacity(128 << 10, self.open(namespace, &layer.blob)?);
             let mut archive = HashingReader::new(decompress(file).map_err(damaged)?.take(left + 1));
@@ -399,6 +408,13 @@ impl PushedBlobs {
             }
         }
         self.check_space(BlobPurpose::Keep, to_unpack)
+    }
+
+    /// Returns the layers of the namespace's complete, sealed images.
+    fn verified_layers(&self, namespace: &str) -> Result<BTreeSet<Layer>, ImageError> {
+        let files = children(&self.directory(namespace)?);
+        let images = files.iter().filter_map(|path| self.image(namespace, &sealed_manifest(path)?).ok());
+        Ok(images.flat_map(|image| image.layers).collect())
     }
 
     /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.
@@ -528,9 +544,9 @@ impl Store {
 
         files
             .filter_map(|path| {
-                let manifest = format!("sha256:{}", name(&path).strip_suffix(SEALED)?.strip_suffix('.')?);
+                let manifest = sealed_manifest(&path)?;
                 let repository = fs::read_to_string(&path).ok().filter(|text| !text.is_empty());
-                Some((manifest.parse().ok()?, repository))
+                Some((manifest, repository))
             })
             .collect()
     }
@@ -541,6 +557,11 @@ fn push_refusal(shortage: NotEnoughSpace) -> ImageError {
         "not enough disk space for this image, which is stored both compressed and unpacked: {shortage}; an \
          administrator can see what uses the disk with `copepod top disks`"
     ))
+}
+
+/// Returns the manifest that a file seals, if the file is a seal.
+fn sealed_manifest(path: &Path) -> Option<Digest> {
+    format!("sha256:{}", name(path).strip_suffix(SEALED)?.strip_suffix('.')?).parse().ok()
 }
 
 fn hex_of(path: &Path) -> String {

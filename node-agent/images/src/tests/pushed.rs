@@ -1,11 +1,14 @@
 //! Pushed blobs: what a namespace can and cannot get by them, and how long they stay.
 
 use std::{
+    collections::BTreeSet,
     fs,
     time::{Duration, Instant},
 };
 
+use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushInventory, PushedBlob};
 use copepod_base::disk::{DiskFloor, DiskPolicy};
+use copepod_oci::compress_piece;
 
 use super::{ImageFixture, archive, write_layout_of};
 use crate::{BlobPurpose, Digest, ImageError, ImageGcRequest, ImageRetention, PushLimits, PushedBlobs, StoredImage};
@@ -191,4 +194,87 @@ fn a_disk_without_room_refuses_a_push_but_not_the_image_of_a_pod() {
     assert!(refusal.to_string().contains("it needs 6 bytes"), "the layer is unpacked already: {refusal}");
 
     assert_eq!(blobs.write_for(BlobPurpose::Run, "a", &blob, 0, b"abcdef").unwrap(), None);
+}
+
+/// Sends a blob in pieces of three bytes, the last one first.
+fn send_pieces(blobs: &PushedBlobs, namespace: &str, content: &[u8]) -> PiecedBlob {
+    let send = |piece| blobs.write_piece(namespace, &compress_piece(piece).unwrap()).unwrap().to_string();
+    let mut pieces: Vec<String> = content.chunks(3).rev().map(send).collect();
+    pieces.reverse();
+    PiecedBlob { blob: PushedBlob { digest: Digest::of(content).to_string(), size: content.len() as u64 }, pieces }
+}
+
+#[test]
+fn pieces_arrive_in_any_order_and_are_joined_once() {
+    let (_node, blobs) = node(PushLimits::default());
+    let contents: [&[u8]; 3] = [b"abcdefabcg", b"abcxyz", b""];
+    let mut pieced = contents.map(|content| send_pieces(&blobs, "a", content));
+    pieced[2].pieces.push(blobs.write_piece("a", &compress_piece(b"").unwrap()).unwrap().to_string());
+    assert_eq!(blobs.inventory("a").unwrap().pieces.len(), 5);
+    assert!(blobs.inventory("a").unwrap().pieces.contains(&Digest::of(b"xyz").to_string()));
+
+    assert_eq!(blobs.inventory("b").unwrap(), PushInventory::default());
+    assert!(matches!(blobs.join("b", &pieced), Err(ImageError::Missing(_))), "another namespace");
+
+    // A client of version 0.4.0 has sent the start of the first blob.
+    blobs.write("a", &(Digest::of(contents[0]), 10), 0, b"abcd").unwrap();
+    for _ in 0..2 {
+        blobs.join("a", &pieced).unwrap();
+        for content in contents {
+            assert_eq!(blobs.offset("a", &(Digest::of(content), content.len() as u64)).unwrap(), None);
+        }
+        assert!(blobs.inventory("a").unwrap().pieces.is_empty());
+    }
+}
+
+#[test]
+fn a_damaged_piece_is_requested_again_and_a_wrong_order_is_refused() {
+    let (node, blobs) = node(PushLimits::default());
+    let pieced = [send_pieces(&blobs, "a", b"abcdef")];
+    fs::write(node.store.dir().join(format!("pushed/n1/a/piece.{}", Digest::of(b"def").hex())), "").unwrap();
+    assert!(matches!(blobs.join("a", &pieced), Err(ImageError::Missing(_))));
+    assert_eq!(blobs.inventory("a").unwrap().pieces, [Digest::of(b"abc").to_string()]);
+
+    let mut swapped = send_pieces(&blobs, "b", b"abcdef");
+    swapped.pieces.reverse();
+    assert!(blobs.join("b", &[swapped]).unwrap_err().to_string().contains("digest mismatch"));
+
+    send_pieces(&blobs, "a", b"abcdef");
+    blobs.join("a", &pieced).unwrap();
+    assert_eq!(blobs.offset("a", &(Digest::of(b"abcdef"), 6)).unwrap(), None);
+}
+
+#[test]
+fn pieces_are_limited_and_are_removed_an_hour_after_the_last_one() {
+    let (_node, blobs) = node(PushLimits { bytes: 2 * PIECE_BYTES as u64, ..PushLimits::default() });
+    let write = |content: &[u8]| blobs.write_piece("a", &compress_piece(content).unwrap());
+    assert!(matches!(write(&vec![0; PIECE_BYTES + 1]), Err(ImageError::Malformed(_))));
+
+    write(b"one").unwrap();
+    let between = Instant::now();
+    write(b"two").unwrap();
+    assert!(matches!(write(b"three"), Err(ImageError::NoRoom(_))));
+
+    blobs.sweep(&[], between + HOUR - Duration::from_nanos(1), HOUR).unwrap();
+    assert_eq!(blobs.inventory("a").unwrap().pieces.len(), 2);
+    blobs.sweep(&[], Instant::now() + HOUR, HOUR).unwrap();
+    assert!(blobs.inventory("a").unwrap().pieces.is_empty());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_inventory_has_the_layers_of_sealed_images_which_are_not_read_again() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let first = laptop.image("app:1", &["file base 1", "file app 1"]);
+    push(&laptop, &first, &blobs, "a").unwrap();
+
+    let listed: BTreeSet<String> = blobs.inventory("a").unwrap().layers.into_iter().map(|it| it.diff_id).collect();
+    assert_eq!(listed, first.layers.iter().map(|layer| layer.diff_id.to_string()).collect());
+    assert!(blobs.inventory("b").unwrap().layers.is_empty());
+
+    // Reading this layer would fail.
+    let base = &first.layers[0];
+    fs::write(node.store.dir().join("pushed/n1/a").join(base.blob.hex()), vec![0; base.size as usize]).unwrap();
+    let second = laptop.image("app:2", &["file base 1", "file app 2"]);
+    assert_eq!(push(&laptop, &second, &blobs, "a").unwrap(), 3);
 }

@@ -113,7 +113,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     cluster.until("the first release serves", || serves("one red"));
 
     let (is_ready, said) = release("green", &server("two"));
-    assert!(is_ready, "{said}");
+    assert!(is_ready && said.contains(": 1 of 2 layers sent (0.0 MB)"), "{said}");
     cluster.until("the new release serves", || serves("two green"));
     fs::remove_file(directory.join(".env")).expect("removed");
     let (is_planned, said) = as_user(&["plan", "-f", project]);

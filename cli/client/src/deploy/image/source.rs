@@ -1,19 +1,35 @@
-//! Where the image of a push comes from: a file, Docker, Podman, Buildah, or the store of this machine.
+//! `copepod image push`: finds an image in a file, in an engine or in the store of this machine, and pushes it.
 
-use std::{
-    fs,
-    io::{self, BufReader, Read},
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+use std::{io, path::Path};
+
+use clap::{Args, ValueEnum};
+use copepod_oci::{BlobStore, Reference, StoredImage};
+
+use super::{detached, engine::ImageEngine, push::ImagePush, upload::broke_off};
+use crate::{
+    connection::Client,
+    error::{CliError, CliResult, ErrorContext},
+    os::stop_on_signal,
 };
 
-use clap::ValueEnum;
-use copepod_oci::{BlobStore, ImageError, NamedImages, Reference, StoredImage};
-
-use crate::error::{CliError, CliResult, ErrorContext};
+#[derive(Args)]
+pub struct ImagePushArgs {
+    /// Image to push: an image name in Docker, Podman, Buildah or the local store, a Docker or OCI archive, an OCI
+    /// directory, or - for standard input
+    image: String,
+    /// Name that pods use for the image [default: its current name]
+    #[arg(long)]
+    name: Option<String>,
+    /// Where to look up the image name [default: the first source that has it]
+    #[arg(long, value_enum)]
+    from: Option<ImageSource>,
+    /// CPU architecture to push: amd64 or arm64 [default: the receiving node's architecture]
+    #[arg(long)]
+    arch: Option<String>,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ImageSource {
+enum ImageSource {
     Docker,
     Podman,
     Buildah,
@@ -21,126 +37,93 @@ pub enum ImageSource {
     Store,
 }
 
-/// A temporary store, in which an archive is taken apart. It is removed when it is dropped.
-pub struct ImageStagingDirectory(pub PathBuf);
-
-impl ImageStagingDirectory {
-    pub fn create() -> CliResult<ImageStagingDirectory> {
-        let path = tempfile::Builder::new().prefix("copepod-push-").tempdir().context("a temporary directory")?.keep();
-        let directory = ImageStagingDirectory(path);
-        copepod_base::os::create_dir_all(&directory.store(), 0o700).context(directory.0.display())?;
-        Ok(directory)
-    }
-
-    /// Only the user may enter it.
-    pub fn store(&self) -> PathBuf {
-        self.0.join("store")
-    }
-}
-
-impl Drop for ImageStagingDirectory {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
 /// Finds an image in the store of this machine's nodes. The error says why it is not there.
 pub type LocalImages = Box<dyn Fn(&Reference) -> Result<(BlobStore, StoredImage), String> + Send>;
 
-/// What to look for, and where.
-pub struct ImageLookup {
-    pub image: String,
-    pub from: Option<ImageSource>,
-    pub name: Option<String>,
-    pub local_store: Option<LocalImages>,
-    pub staging: BlobStore,
+pub async fn push_all(
+    client: &Client,
+    namespace: &str,
+    wanted: ImagePushArgs,
+    local_store: Option<LocalImages>,
+) -> CliResult {
+    let work = async {
+        // The name in a file is not known yet, but rights and the architecture are better known before it is read.
+        let guess = wanted.name.as_deref().unwrap_or(&wanted.image);
+        let mut push = ImagePush::begin(client, namespace, guess, wanted.arch.as_deref()).await?;
+
+        if wanted.from.is_none() && is_file(&wanted.image) {
+            push_file(&mut push, &wanted).await
+        } else {
+            push_named(&mut push, &wanted, local_store).await
+        }
+    };
+
+    let outcome = stop_on_signal().run_until_cancelled(Box::pin(work)).await;
+    outcome.unwrap_or_else(|| Err(broke_off("the operation was interrupted")))
 }
 
-/// The images that were found with their names, and the store that has their blobs.
-pub type FoundImages = (BlobStore, NamedImages);
+/// Whether `image` is a file or an OCI layout. A plain directory that is called like the image is neither.
+fn is_file(image: &str) -> bool {
+    let path = Path::new(image);
+    image == "-"
+        || image.starts_with(['/', '.'])
+        || path.is_absolute()
+        || path.is_file() && image.contains('.')
+        || path.join("index.json").exists()
+}
 
-impl ImageLookup {
-    /// Whether `image` is a file or an OCI layout. A plain directory that is called like the image is neither.
-    pub fn is_file(image: &str) -> bool {
-        let path = Path::new(image);
-        image == "-"
-            || image.starts_with(['/', '.'])
-            || path.is_absolute()
-            || path.is_file() && image.contains('.')
-            || path.join("index.json").exists()
+/// The images of a file keep their manifests, and therefore their digests.
+async fn push_file(push: &mut ImagePush<'_>, wanted: &ImagePushArgs) -> CliResult {
+    let store = push.staging.store.clone();
+    let (staging, image, name) = (store.clone(), wanted.image.clone(), wanted.name.clone());
+    let import = detached(move || match image.as_str() {
+        "-" => staging.import_from(&mut io::stdin().lock(), "standard input", name.as_deref()),
+        path => staging.import(Path::new(path), name.as_deref()),
+    });
+
+    let images =
+        push.progress().show(&wanted.image, import).await?.map_err(|error| CliError::new(error.to_string()))?;
+    for (name, image) in &images {
+        push.send(&store, image, name, &name.to_string()).await?;
     }
+    Ok(())
+}
 
-    pub fn find(self) -> CliResult<FoundImages> {
-        let (image, name) = (self.image.as_str(), self.name.as_deref());
-        if self.from.is_none() && ImageLookup::is_file(image) {
-            let imported = match image {
-                "-" => self.staging.import_from(&mut io::stdin().lock(), "standard input", name),
-                path => self.staging.import(Path::new(path), name),
-            };
-            return self.staged(imported);
-        }
-        let wanted: Reference = image.parse().context("IMAGE")?;
-        let name: Reference = name.unwrap_or(image).parse().context("--name")?;
-        let mut reasons = Vec::new();
-        for source in
-            ImageSource::value_variants().iter().filter(|source| self.from.is_none_or(|from| from == **source))
-        {
-            let found = match source {
-                ImageSource::Docker => self.saved_by("docker", &name)?,
-                ImageSource::Podman => self.saved_by("podman", &name)?,
-                ImageSource::Buildah => self.saved_by("buildah", &name)?,
-                ImageSource::Store => self.in_store(&wanted, &name),
-            };
-            match found {
-                Ok(found) => return Ok(found),
-                Err(reason) => reasons.push(reason),
+async fn push_named(push: &mut ImagePush<'_>, wanted: &ImagePushArgs, local_store: Option<LocalImages>) -> CliResult {
+    let image = &wanted.image;
+    let reference: Reference = image.parse().context("IMAGE")?;
+    let name: Reference = wanted.name.as_ref().unwrap_or(image).parse().context("--name")?;
+
+    // Without a tag, Docker would save every tag of the name.
+    let is_tagged = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let tagged = if is_tagged { image.clone() } else { format!("{image}:latest") };
+
+    let mut reasons = Vec::new();
+    for source in ImageSource::value_variants().iter().filter(|it| wanted.from.is_none_or(|from| from == **it)) {
+        let found = match (source.engine(), &local_store) {
+            (Some(engine), _) => {
+                let exported = push.export(engine, &tagged, &name).await?;
+                exported.map(|image| (push.staging.store.clone(), image))
             }
+            (None, Some(find)) => find(&reference),
+            (None, None) => Err("this machine has no image store".to_owned()),
+        };
+
+        match found {
+            Ok((store, image)) => return push.send(&store, &image, &name, &name.to_string()).await,
+            Err(reason) => reasons.push(reason),
         }
-        Err(CliError::new(format!("no file or image named {image} found:\n  {}", reasons.join("\n  "))))
     }
+    Err(CliError::new(format!("no file or image named {image} found:\n  {}", reasons.join("\n  "))))
+}
 
-    fn staged(&self, imported: Result<NamedImages, ImageError>) -> CliResult<FoundImages> {
-        Ok((self.staging.clone(), imported.map_err(|error| CliError::new(error.to_string()))?))
-    }
-
-    /// The inner error says why the program has no such image. The outer one is a fault of the image, which ends the search.
-    fn saved_by(&self, program: &str, name: &Reference) -> CliResult<Result<FoundImages, String>> {
-        // Without a tag, Docker would save every tag of the name.
-        let is_tagged = self.image.rsplit('/').next().is_some_and(|last| last.contains(':'));
-        let image = format!("{}{}", self.image, if is_tagged { "" } else { ":latest" });
-        let complaints = self.staging.dir().join("complaints");
-        let errors = fs::File::create(&complaints).context(complaints.display())?;
-        let mut command = Command::new(program);
-        match program {
-            "buildah" => command.args(["push", "--quiet", &image, "docker-archive:/dev/stdout"]),
-            _ => command.args(["save", &image]),
-        };
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
-        let mut child = match command.spawn() {
-            Ok(child) => child,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Err(format!("{program} is not installed")));
-            }
-            Err(error) => return Ok(Err(format!("{program}: {error}"))),
-        };
-        let Some(output) = child.stdout.take() else {
-            return Ok(Err(format!("failed to read the output of {program}")));
-        };
-        let mut output = BufReader::with_capacity(128 << 10, output);
-        let imported = self.staging.import_from(&mut output, &format!("{program}'s {image}"), Some(&name.to_string()));
-        // The program fails if nobody reads its last bytes.
-        let _ = io::copy(&mut output.by_ref(), &mut io::sink());
-        let status = child.wait().context(program)?;
-        if !status.success() {
-            let said = fs::read_to_string(&complaints).unwrap_or_default();
-            return Ok(Err(format!("{program} save ({status}): {}", said.trim())));
+impl ImageSource {
+    fn engine(self) -> Option<ImageEngine> {
+        match self {
+            ImageSource::Docker => Some(ImageEngine::Docker),
+            ImageSource::Podman => Some(ImageEngine::Podman),
+            ImageSource::Buildah => Some(ImageEngine::Buildah),
+            ImageSource::Store => None,
         }
-        self.staged(imported).map(Ok)
-    }
-
-    fn in_store(&self, wanted: &Reference, name: &Reference) -> Result<FoundImages, String> {
-        let find = self.local_store.as_ref().ok_or("this machine has no image store")?;
-        let (store, image) = find(wanted)?;
-        Ok((store, vec![(name.clone(), image)]))
     }
 }

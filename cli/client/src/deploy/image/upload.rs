@@ -1,0 +1,171 @@
+//! The requests with which a client sends an image to a node, through the API server.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use copepod_api::{
+    RefusalCause, Status, earlier_releases,
+    pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
+};
+use copepod_oci::StoredImage;
+use http::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    connection::{Api, Client},
+    error::{CliError, CliResult, ErrorContext, FailureCause, foreign_messages, refused},
+    follow::{Wait, Watched},
+};
+
+/// How long a request is repeated while a server or the node is away: a new leader has its nodes within seconds.
+const RETRY_TIME: Duration = Duration::from_secs(7);
+
+/// How long an answer may take. The last chunk of a blob waits until the node has hashed all of it.
+const ANSWER_MAX: Duration = Duration::from_secs(600);
+
+/// How long the second copy may take: this, and the time of its bytes at the speed below.
+const COPY_MIN: Duration = Duration::from_secs(30);
+const COPY_BYTES_A_SECOND: u64 = 5_000_000;
+
+/// The requests for one name.
+pub struct ImageUpload<'a> {
+    client: &'a Client,
+    images: Api<'a>,
+    /// The name of the PushedImage.
+    object: String,
+}
+
+impl<'a> ImageUpload<'a> {
+    pub fn of(client: &'a Client, namespace: &str, name: &str) -> CliResult<ImageUpload<'a>> {
+        let key = pushed_images::key_of(namespace, name).ok_or_else(|| {
+            CliError::new(format!("{name} has a digest but no tag"))
+                .hint("set a name and tag with --name, such as web:1")
+        })?;
+        Ok(ImageUpload::of_object(client, namespace, key.name()))
+    }
+
+    /// For the PushedImage with this name.
+    pub fn of_object(client: &'a Client, namespace: &str, object: &str) -> ImageUpload<'a> {
+        let images = client.custom_api(["copepod.io", "v1", "PushedImage", "pushedimages"], Some(namespace));
+        ImageUpload { client, images, object: object.to_owned() }
+    }
+
+    /// Asks which node receives the push, and where these blobs continue. Fails if they do not fit there.
+    pub async fn begin(&self, blobs: &[PushedBlob]) -> CliResult<PushReceiver> {
+        self.ask_receiver("", blobs).await
+    }
+
+    /// Does the same as `begin`, and asks what the namespace already has on that node.
+    pub async fn begin_with_inventory(&self, blobs: &[PushedBlob]) -> CliResult<PushReceiver> {
+        self.ask_receiver("?inventory=true", blobs).await
+    }
+
+    async fn ask_receiver(&self, query: &str, blobs: &[PushedBlob]) -> CliResult<PushReceiver> {
+        let response = self.request(Method::POST, query, json!(blobs).to_string().into()).await?;
+        serde_json::from_value(response).context("the server's response to a push")
+    }
+
+    pub async fn send_piece(&self, compressed: Bytes) -> CliResult {
+        self.request(Method::PUT, "?piece=true", compressed).await.map(drop)
+    }
+
+    /// Returns the offset at which the blob goes on, unless it is whole.
+    pub async fn send_chunk(&self, blob: &PushedBlob, offset: u64, chunk: Bytes) -> CliResult<Option<u64>> {
+        let query = format!("?digest={}&size={}&offset={offset}", blob.digest, blob.size);
+        Ok(self.request(Method::PUT, &query, chunk).await?["offset"].as_u64())
+    }
+
+    /// Has the node join the pieces and verify the image, which the name means from then on.
+    pub async fn commit(&self, image: &str, manifest: &str, pieced: &[PiecedBlob]) -> CliResult<Value> {
+        let query = format!("?image={}&manifest={manifest}", image.replace('[', "%5B").replace(']', "%5D"));
+        let body = if pieced.is_empty() { Bytes::new() } else { json!(pieced).to_string().into() };
+        self.request(Method::POST, &query, body).await
+    }
+
+    /// A chunk of a blob, from any node that has the image.
+    pub async fn read(&self, manifest: &str, digest: &str, offset: u64) -> CliResult<Result<Vec<u8>, Status>> {
+        let path =
+            format!("{}/{CONTENT}?manifest={manifest}&digest={digest}&offset={offset}", self.images.path(&self.object));
+        let read = async {
+            let mut body = match self.client.stream(&path, "*/*").await? {
+                Ok(body) => body,
+                Err(status) => return Ok(Err(status)),
+            };
+            let mut chunk = Vec::new();
+            while let Some(piece) = body.chunk().await {
+                chunk.extend_from_slice(&piece);
+            }
+            if body.is_broken { Err(CliError::new("the connection to the server broke")) } else { Ok(Ok(chunk)) }
+        };
+        tokio::time::timeout(ANSWER_MAX, read).await.context("the server is not responding")?
+    }
+
+    /// Every request of a push may be made twice.
+    async fn request(&self, method: Method, query: &str, body: Bytes) -> CliResult<Value> {
+        let path = format!("{}/{CONTENT}{query}", self.images.path(&self.object));
+        let attempt = async |server: &Client| {
+            let sent = server.send(method.clone(), &path, "application/octet-stream", body.clone());
+            let why = match tokio::time::timeout(ANSWER_MAX, sent).await {
+                Ok(Ok(Ok(answer))) => return Ok(answer),
+                Ok(Ok(Err(status))) if [429, 503, 504].contains(&status.code()) => status.message().to_owned(),
+                Ok(Ok(Err(status))) if status.code() >= 500 => return Err(explained(&status).caused_by(None)),
+                Ok(Ok(Err(status))) => return Err(explained(&status)),
+                Ok(Err(error)) => error.message,
+                Err(_) => return Err(broke_off("the server is not responding")),
+            };
+            Err(broke_off(&why).caused_by(FailureCause::Unavailable))
+        };
+        Wait::retrying(self.client, RETRY_TIME).request(attempt).await
+    }
+
+    /// Waits until as many nodes have the image as the answer to its commit says. Returns those that do, and whether the
+    /// wait has timed out.
+    pub async fn keepers(&self, image: &StoredImage, committed: &Value) -> (Vec<String>, bool) {
+        let copies = committed["copies"].as_u64().unwrap_or(1);
+        let is_away = |node: &String| committed["away"].as_array().into_iter().flatten().any(|away| away == node);
+        let timeout = COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
+        let mut wait = Wait::new(self.client, "the copies of the image").timeout(timeout);
+        let manifest = image.manifest.to_string();
+        let mut watched = Watched::object(self.images.clone(), &self.object);
+        loop {
+            let object = wait.next([&mut watched]).await.ok().and(watched.find());
+            let Some(Ok(PushedImage { spec, status })) = object.map(PushedImage::deserialize) else {
+                return (Vec::new(), false);
+            };
+            let keepers = status.nodes.into_iter().filter(|keeper| keeper.manifest == manifest);
+            let nodes: Vec<String> = keepers.map(|keeper| keeper.name).filter(|node| !is_away(node)).collect();
+            if nodes.len() as u64 >= copies || spec.manifest != manifest {
+                return (nodes, false);
+            }
+            if wait.is_late() {
+                return (nodes, true);
+            }
+        }
+    }
+}
+
+pub fn broke_off(why: &str) -> CliError {
+    CliError::new(format!("the push was interrupted: {why}")).hint(
+        "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
+             complete",
+    )
+}
+
+fn explained(status: &Status) -> CliError {
+    let cause = status.refusal_cause().or_else(|| earlier_releases::refusal_cause(status.message()));
+    match status.code() {
+        403 if cause == Some(RefusalCause::NotPermitted) => {
+            refused(status).hint("ask an administrator to bind the ClusterRole image-pusher to you in this namespace")
+        }
+        404 if foreign_messages::is_unknown_path(status) => {
+            CliError::new("this cluster does not support image push").hint("upgrade its servers")
+        }
+        // It is about no object, so a node has lost what was uploaded.
+        404 if status.reason() == "NotFound" && status.details().is_none() => {
+            broke_off(status.message()).caused_by(FailureCause::UploadLost)
+        }
+        413 => refused(status).hint("`copepod delete pushedimage NAME` frees an image's disk space within 70 minutes"),
+        _ => refused(status),
+    }
+}

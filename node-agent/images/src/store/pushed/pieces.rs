@@ -1,0 +1,112 @@
+//! Receives blobs in pieces.
+//!
+//! An engine that compresses a layer while it is being sent knows the layer's digest only at the end. Each piece is
+//! therefore stored under its own digest, and the last request of a push says which pieces make up which blob. Pieces can
+//! arrive in any order, and a repeated push finds those of an interrupted one.
+
+use std::{fs, io, path::PathBuf, time::Instant};
+
+use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushInventory, PushedBlob, VerifiedLayer};
+use copepod_base::{Durability, lock};
+use copepod_oci::decompress_piece;
+
+use super::{BlobPurpose, PushedBlobs, children, hex_of, name, remove_file};
+use crate::{Digest, ImageError};
+
+/// The start of the name of every piece. `sweep` therefore keeps or removes all pieces of a namespace together.
+pub(super) const PIECE: &str = "piece";
+
+/// How many layers and pieces an inventory lists, so that it fits into one response. A client sends the others again.
+const LISTED_LAYERS_MAX: usize = 5_000;
+const LISTED_PIECES_MAX: usize = 10_000;
+
+impl PushedBlobs {
+    /// Lists what a push to this namespace does not have to send.
+    pub fn inventory(&self, namespace: &str) -> Result<PushInventory, ImageError> {
+        let mut inventory = PushInventory::default();
+        for layer in self.verified_layers(namespace)?.into_iter().take(LISTED_LAYERS_MAX) {
+            let blob = PushedBlob { digest: layer.blob.to_string(), size: layer.size };
+            inventory.layers.push(VerifiedLayer { blob, diff_id: layer.diff_id.to_string() });
+        }
+
+        for path in self.pieces(namespace)?.iter().take(LISTED_PIECES_MAX) {
+            inventory.pieces.push(name(path).replacen(&format!("{PIECE}."), "sha256:", 1));
+        }
+        Ok(inventory)
+    }
+
+    /// Stores a compressed piece, and returns the digest of its content.
+    pub fn write_piece(&self, namespace: &str, compressed: &[u8]) -> Result<Digest, ImageError> {
+        let piece = decompress_piece(compressed, PIECE_BYTES)
+            .map_err(|error| ImageError::Malformed(format!("failed to decompress a piece: {error}")))?;
+
+        if self.pieces(namespace)?.len() as u64 >= self.limits.bytes.div_ceil(PIECE_BYTES as u64) {
+            return Err(ImageError::NoRoom(format!(
+                "a namespace may have at most {} MiB of unfinished pushes on a node; they are removed after an hour",
+                self.limits.bytes >> 20
+            )));
+        }
+        self.check_space(BlobPurpose::Keep, piece.len() as u64)?;
+
+        let dir = self.directory(namespace)?;
+        lock(&self.needed_at).insert((namespace.to_owned(), PIECE.to_owned()), Instant::now());
+        *lock(&self.written_at) = Some(Instant::now());
+        fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
+
+        // A piece is not synced, because `join` detects one that a power cut has damaged.
+        let digest = Digest::of(&piece);
+        let _shared = self.store.lock_shared()?;
+        self.store.write_file(&self.piece_path(namespace, &digest)?, &piece, Durability::Processes)?;
+        Ok(digest)
+    }
+
+    /// Joins pieces into blobs, verifies the blobs, and removes the pieces. The request may be repeated.
+    pub fn join(&self, namespace: &str, blobs: &[PiecedBlob]) -> Result<(), ImageError> {
+        for blob in blobs {
+            self.join_blob(namespace, blob)?;
+        }
+
+        // Two blobs can have a piece in common, so none is removed earlier.
+        for piece in blobs.iter().flat_map(|blob| &blob.pieces) {
+            remove_file(&self.piece_path(namespace, &piece.parse()?)?)?;
+        }
+        Ok(())
+    }
+
+    fn join_blob(&self, namespace: &str, pieced: &PiecedBlob) -> Result<(), ImageError> {
+        let blob = (pieced.blob.digest.parse()?, pieced.blob.size);
+        let mut start = 0;
+
+        for piece in &pieced.pieces {
+            // The blob may have begun to arrive in chunks, or in a join that was interrupted.
+            let Some(offset) = self.offset(namespace, &blob)? else { return Ok(()) };
+            let content = self.read_piece(namespace, &piece.parse()?)?;
+
+            let missing = content.get(offset.saturating_sub(start) as usize..).unwrap_or_default();
+            self.write(namespace, &blob, offset, missing)?;
+            start += content.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn read_piece(&self, namespace: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+        let path = self.piece_path(namespace, digest)?;
+        match fs::read(&path) {
+            Ok(content) if Digest::of(&content) == *digest => return Ok(content),
+            Ok(_) => remove_file(&path)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+            Err(error) => return Err(ImageError::io(path.display().to_string())(error)),
+        }
+        Err(ImageError::Missing("a part of the upload is no longer there".into()))
+    }
+
+    fn piece_path(&self, namespace: &str, digest: &Digest) -> Result<PathBuf, ImageError> {
+        Ok(self.directory(namespace)?.join(format!("{PIECE}.{}", digest.hex())))
+    }
+
+    fn pieces(&self, namespace: &str) -> Result<Vec<PathBuf>, ImageError> {
+        let mut files = children(&self.directory(namespace)?);
+        files.retain(|path| hex_of(path) == PIECE);
+        Ok(files)
+    }
+}
