@@ -91,13 +91,13 @@ def require_programs(*others: str) -> None:
 
 
 @contextmanager
-def engine(log: Path, *http_registries: str) -> Iterator[Engine]:
+def engine(log: Path, *http_registries: str, has_containerd_store: bool = False) -> Iterator[Engine]:
     """Starts an engine, and afterwards removes it with all its containers and data."""
     require_programs()
 
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="docker-", dir="/var/tmp")))
-        write_configuration(directory, http_registries)
+        write_configuration(directory, http_registries, has_containerd_store)
         stack.callback(wait_for, "Docker's containers to end", lambda: remove_cgroups(directory.name))
 
         process = stack.enter_context(running([*UNSHARE, "docker-init", "--", "sh", "-ec", START, "-", directory], log))
@@ -112,7 +112,7 @@ def engine(log: Path, *http_registries: str) -> Iterator[Engine]:
         yield started
 
 
-def write_configuration(directory: Path, http_registries: tuple[str, ...]) -> None:
+def write_configuration(directory: Path, http_registries: tuple[str, ...], has_containerd_store: bool) -> None:
     daemon = {
         "hosts": [f"unix://{directory}/docker.sock"],
         "group": "root",
@@ -123,6 +123,7 @@ def write_configuration(directory: Path, http_registries: tuple[str, ...]) -> No
         "cgroup-parent": f"/{directory.name}",
         "exec-opts": ["native.cgroupdriver=cgroupfs"],
         "insecure-registries": http_registries,
+        "features": {"containerd-snapshotter": has_containerd_store},
         # The default pools have room for only about 30 networks.
         "default-address-pools": [{"base": "172.20.0.0/16", "size": 24}],
     }
