@@ -86,7 +86,7 @@ impl ManifestOrIndex {
     }
 }
 
-/// Writes a manifest that depends only on its blobs, so that an image has the same digest whichever program exported it.
+/// Writes a manifest that depends only on its blobs, so that the same blobs always have the same digest.
 /// Every layer gets the same media type, because nodes detect the compression by the content.
 pub fn plain_manifest(config: &SizedBlob, layers: &[SizedBlob]) -> Vec<u8> {
     let describe = |kind: &str, (digest, size): &SizedBlob| json!({"mediaType": kind, "digest": digest, "size": size});

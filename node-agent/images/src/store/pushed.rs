@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::compose::lifecycle::ImageMetadata;
+use copepod_api::{compose::lifecycle::ImageMetadata, pushed_images::PIECE_BYTES};
 use copepod_base::{
     Durability,
     disk::{NotEnoughSpace, default_floor},
@@ -160,7 +160,7 @@ impl PushedBlobs {
         Ok(offset)
     }
 
-    /// Returns where each blob of a push continues. A push that cannot fit is refused here, before its upload.
+    /// Returns where each blob of a push continues. A push that cannot fit is refused here.
     pub fn offsets(&self, namespace: &str, blobs: &[SizedBlob]) -> Result<Vec<Option<u64>>, ImageError> {
         let mut offsets = Vec::new();
         let mut needed: u64 = 0;
@@ -172,7 +172,9 @@ impl PushedBlobs {
             offsets.push(offset);
         }
 
-        self.check_space(BlobPurpose::Keep, needed)?;
+        // Pieces that have arrived already take a part of that space.
+        let arrived = (self.pieces(namespace)?.len() * PIECE_BYTES) as u64;
+        self.check_space(BlobPurpose::Keep, needed.saturating_sub(arrived))?;
 
         let missing = blobs.iter().zip(&offsets).filter(|(_, offset)| offset.is_some());
         let declared = missing.map(|(blob, _)| blob.1).fold(0, u64::saturating_add);
@@ -410,11 +412,15 @@ impl PushedBlobs {
         self.check_space(BlobPurpose::Keep, to_unpack)
     }
 
-    /// Returns the layers of the namespace's complete, sealed images.
+    /// Returns the layers of the complete images that were pushed to the namespace. A pull does not verify every blob.
     fn verified_layers(&self, namespace: &str) -> Result<BTreeSet<Layer>, ImageError> {
         let files = children(&self.directory(namespace)?);
-        let images = files.iter().filter_map(|path| self.image(namespace, &sealed_manifest(path)?).ok());
-        Ok(images.flat_map(|image| image.layers).collect())
+        let offered = files.iter().filter_map(|path| marked_digest(path, offers::OFFER));
+        let pulled: BTreeSet<Digest> = offered.map(|digest| self.manifest_for(namespace, &digest)).collect();
+
+        let sealed = files.iter().filter_map(|path| marked_digest(path, SEALED));
+        let pushed = sealed.filter(|manifest| !pulled.contains(manifest));
+        Ok(pushed.filter_map(|manifest| self.image(namespace, &manifest).ok()).flat_map(|image| image.layers).collect())
     }
 
     /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.
@@ -521,7 +527,7 @@ impl PushedBlobs {
             for path in children(&dir) {
                 let key = (name(&dir), hex_of(&path));
                 let at = needed_at.get(&key).filter(|_| !needed.contains(&key)).map_or(now, |at| *at);
-                match now.saturating_duration_since(at) < grace {
+                match now.saturating_duration_since(at) < grace && !pieces::is_abandoned(&path) {
                     true => drop(kept.insert(key, at)),
                     false => remove_file(&path)?,
                 }
@@ -544,7 +550,7 @@ impl Store {
 
         files
             .filter_map(|path| {
-                let manifest = sealed_manifest(&path)?;
+                let manifest = marked_digest(&path, SEALED)?;
                 let repository = fs::read_to_string(&path).ok().filter(|text| !text.is_empty());
                 Some((manifest, repository))
             })
@@ -559,9 +565,9 @@ fn push_refusal(shortage: NotEnoughSpace) -> ImageError {
     ))
 }
 
-/// Returns the manifest that a file seals, if the file is a seal.
-fn sealed_manifest(path: &Path) -> Option<Digest> {
-    format!("sha256:{}", name(path).strip_suffix(SEALED)?.strip_suffix('.')?).parse().ok()
+/// Returns the digest that a file is about, if the file has this extension.
+fn marked_digest(path: &Path, extension: &str) -> Option<Digest> {
+    format!("sha256:{}", name(path).strip_suffix(extension)?.strip_suffix('.')?).parse().ok()
 }
 
 fn hex_of(path: &Path) -> String {

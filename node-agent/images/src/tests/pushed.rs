@@ -246,7 +246,7 @@ fn a_damaged_piece_is_requested_again_and_a_wrong_order_is_refused() {
 
 #[test]
 fn pieces_are_limited_and_are_removed_an_hour_after_the_last_one() {
-    let (_node, blobs) = node(PushLimits { bytes: 2 * PIECE_BYTES as u64, ..PushLimits::default() });
+    let (node, blobs) = node(PushLimits { bytes: 2 * PIECE_BYTES as u64, ..PushLimits::default() });
     let write = |content: &[u8]| blobs.write_piece("a", &compress_piece(content).unwrap());
     assert!(matches!(write(&vec![0; PIECE_BYTES + 1]), Err(ImageError::Malformed(_))));
 
@@ -257,6 +257,12 @@ fn pieces_are_limited_and_are_removed_an_hour_after_the_last_one() {
 
     blobs.sweep(&[], between + HOUR - Duration::from_nanos(1), HOUR).unwrap();
     assert_eq!(blobs.inventory("a").unwrap().pieces.len(), 2);
+
+    let old = fs::File::open(node.store.dir().join(format!("pushed/n1/a/piece.{}", Digest::of(b"one").hex()))).unwrap();
+    old.set_modified(std::time::SystemTime::now() - 13 * HOUR).unwrap();
+    blobs.sweep(&[], between, HOUR).unwrap();
+    assert_eq!(blobs.inventory("a").unwrap().pieces, [Digest::of(b"two").to_string()]);
+
     blobs.sweep(&[], Instant::now() + HOUR, HOUR).unwrap();
     assert!(blobs.inventory("a").unwrap().pieces.is_empty());
 }

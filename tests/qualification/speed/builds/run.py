@@ -12,7 +12,7 @@ from pathlib import Path
 
 from qualification.docker.engine import Engine, engine, require_programs
 from qualification.docker.images import ADDRESS
-from qualification.lab import compile_hello
+from qualification.lab import Failure, compile_hello
 from qualification.part import Context, Result, table
 from qualification.speed.builds import sides
 from qualification.speed.builds.application import Checkout, import_base
@@ -185,6 +185,11 @@ def edits(laptop: Laptop) -> list[Comparison]:
             lambda: of_copepod(near, three),
             lambda: of_copepod(apart, one),
         )
+
+        # The engine has pushed both layers before, but this namespace has only the base.
+        promoted = near.run("image", "push", "one-web", "--from=docker", *near.scope(three))
+        if "1 of 2 layers sent" not in promoted:
+            raise Failure(f"a push to another namespace printed: {promoted}")
 
     return [
         Comparison("edit", "registry and Swarm", own, in_swarm, 1.1),

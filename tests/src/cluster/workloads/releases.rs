@@ -71,9 +71,14 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
         "storage.conf",
         &format!("[storage]\ndriver = 'vfs'\ngraphroot = '{project}.graph'\nrunroot = '{project}.run'\n"),
     );
+    // This Buildah cannot save a complete image, so it has to push single layers.
+    write("buildah", "#!/bin/sh\ncase $* in *docker-archive*) exit 1 ;; esac\nPATH=${PATH#*:} exec buildah \"$@\"\n");
+    run("chmod", &["+x", &format!("{project}/buildah")]);
+    let path = format!("{project}:{}", std::env::var("PATH").expect("a PATH"));
     let as_user = |words: &[&str]| {
         let mut command = cluster.command(&[&["--kubeconfig", &config], words].concat());
-        let output = command.env("CONTAINERS_STORAGE_CONF", directory.join("storage.conf")).output().expect("runs");
+        command.env("CONTAINERS_STORAGE_CONF", directory.join("storage.conf")).env("PATH", &path);
+        let output = command.output().expect("runs");
         (output.status.success(), text(&output))
     };
     let release = |word: &str, program: &str| {

@@ -30,8 +30,8 @@ use crate::{
 /// What `docker info` reports as the type of its storage driver if it uses the containerd store.
 const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
 
-/// Pushes nothing unless all were built, so that a later apply does not roll out half of a release. Returns the
-/// manifest of each image by its complete name. With `as_pins`, no tag moves.
+/// Builds and pushes images, and returns the manifest of each by its complete name. Nothing is pushed unless all builds
+/// succeed, so that a later apply does not roll out half of a release. With `as_pins`, no tag moves.
 pub async fn build_and_push(
     client: &Client,
     namespace: &str,
@@ -42,15 +42,16 @@ pub async fn build_and_push(
     let Some(first) = builds.first() else { return Ok(BTreeMap::new()) };
     let (push, builder) =
         future::join(ImagePush::begin(client, namespace, &first.image, None), ImageBuilder::find(chosen)).await;
-    let (mut push, mut builder) = (push?, builder?);
+    let mut push = push?;
+    let mut builder = builder?;
 
     builder.exports_layers &= push.has_inventory();
     push.skip_known_layers()?;
-    let of_nodes = push.staging.store.platform.architecture.clone();
+    let node_architecture = push.staging.store.platform.architecture.clone();
 
     let mut built = Vec::new();
     for alike in group_alike(builds) {
-        let architecture = alike[0].architecture.as_ref().unwrap_or(&of_nodes);
+        let architecture = alike[0].architecture.as_ref().unwrap_or(&node_architecture);
         push.staging.set_architecture(architecture);
         built.push((builder.build(&alike, &push.staging).await?, architecture, alike));
     }
@@ -58,8 +59,9 @@ pub async fn build_and_push(
     let mut manifests = BTreeMap::new();
     for (result, architecture, alike) in &built {
         push.staging.set_architecture(architecture);
-        let image = stage(&mut push, builder.engine, result, &alike[0].image, !manifests.is_empty()).await?;
-        let (store, manifest) = (push.staging.store.clone(), image.manifest.to_string());
+        let image = stage(&mut push, builder.engine, result, &alike[0].image).await?;
+        let store = push.staging.store.clone();
+        let manifest = image.manifest.to_string();
 
         for build in alike {
             let name: Reference = build.image.parse().context(&build.image)?;
@@ -92,13 +94,9 @@ async fn stage(
     engine: ImageEngine,
     built: &BuiltImage,
     name: &str,
-    follows_another: bool,
 ) -> CliResult<StoredImage> {
     let reference: Reference = name.parse().context(name)?;
-    if follows_another {
-        push.refresh(&reference).await?;
-        push.skip_known_layers()?;
-    }
+    push.refresh(&reference).await?;
 
     match built.exported.as_ref().filter(|exported| push.staging.unread_layers(exported).is_empty()) {
         Some(exported) => push.staging.with_layers_of_cluster(exported).context(name),
@@ -171,7 +169,7 @@ impl ImageBuilder {
 
         let mut status = self.run(alike, staging, tag.as_ref(), &id_file).await?;
         if !status.success() && self.exports_layers && !can_export_layers(staging).await? {
-            eprintln!("building {names} again, because this builder cannot write to {}", staging.store.dir().display());
+            eprintln!("building {names} again, because this builder cannot export layers directly");
             self.exports_layers = false;
             status = self.run(alike, staging, tag.as_ref(), &id_file).await?;
         }
@@ -226,7 +224,7 @@ impl ImageBuilder {
     }
 }
 
-/// The value is a line of CSV.
+/// Returns the flag that writes a build's layers into the staging directory. Its value is a line of CSV.
 fn layout_output(staging: &ImageStaging) -> String {
     let directory = staging.store.dir().display().to_string().replace('"', "\"\"");
     format!("--output=type=oci,tar=false,\"dest={directory}\"")
@@ -262,5 +260,31 @@ fn warn_of_line_ends(build: &ComposeBuild) {
              and check the file out again",
             script.display()
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_that_differ_only_in_their_image_share_a_build() {
+        let build = |image: &str, context: &str, input: Option<&str>, architecture: Option<&str>| ComposeBuild {
+            image: image.to_owned(),
+            arguments: vec![context.to_owned()],
+            input: input.map(str::to_owned),
+            architecture: architecture.map(str::to_owned),
+        };
+        let builds = [
+            build("web", ".", None, None),
+            build("proxy", "proxy", None, None),
+            build("worker", ".", None, None),
+            build("inline", ".", Some("FROM scratch"), None),
+            build("arm", ".", None, Some("arm64")),
+        ];
+
+        let names = |group: Vec<&ComposeBuild>| group.iter().map(|it| it.image.as_str()).collect::<Vec<_>>().join(" ");
+        let groups: Vec<String> = group_alike(&builds).into_iter().map(names).collect();
+        assert_eq!(groups, ["web worker", "proxy", "inline", "arm"]);
     }
 }

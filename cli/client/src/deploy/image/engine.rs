@@ -4,15 +4,16 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{self, BufReader},
-    pin::pin,
     process::{Command, Output, Stdio},
     time::Duration,
 };
 
 use clap::ValueEnum;
 use copepod_oci::{BlobStore, Digest, StoredImage};
+use futures::future;
 use serde::Deserialize;
 use tokio::time::timeout;
+use tracing::debug;
 
 use super::{
     detached,
@@ -81,7 +82,12 @@ impl ImageEngine {
 
     /// Returns the standard output of a command, if the command succeeds.
     pub async fn try_run(self, arguments: &[&str]) -> Option<Vec<u8>> {
-        self.output(arguments).await.ok().filter(|output| output.status.success()).map(|output| output.stdout)
+        let output = self.output(arguments).await.ok()?;
+        if !output.status.success() {
+            debug!(engine = self.program(), ?arguments, stderr = %String::from_utf8_lossy(&output.stderr), "a command failed");
+            return None;
+        }
+        Some(output.stdout)
     }
 
     /// Has the engine push the layers that the cluster is missing into `staging`. Returns `None` if that does not work,
@@ -90,15 +96,21 @@ impl ImageEngine {
         self,
         staging: &ImageStaging,
         image: &str,
-        pass_on: impl Fn(BlobPiece) + Send + 'static,
+        forward: impl Fn(BlobPiece) + Send + 'static,
     ) -> CliResult<Option<StoredImage>> {
-        let Ok(registry) = LoopbackRegistry::open(staging.store.clone(), pass_on).await else { return Ok(None) };
+        let Ok(registry) = LoopbackRegistry::open(staging.store.clone(), forward).await else { return Ok(None) };
+
+        let (is_reachable, inspected) = future::join(self.can_reach(&registry), self.inspect(image)).await;
+        if !is_reachable {
+            debug!(engine = self.program(), "the engine cannot reach the loopback address");
+            return Ok(None);
+        }
 
         let mut expected = ExpectedPush::default();
         let mut _tag = None;
         if self == ImageEngine::Docker {
             // Docker would delete an image whose only tag is the temporary one.
-            let inspected = self.inspect(image).await.filter(|it| it.repo_tags.iter().flatten().next().is_some());
+            let inspected = inspected.filter(|it| it.repo_tags.iter().flatten().next().is_some());
             let Some(inspected) = inspected else { return Ok(None) };
 
             _tag = Some(TemporaryTag(registry.image.clone()));
@@ -128,7 +140,27 @@ impl ImageEngine {
         Ok(staging.exported_image(&root, image).ok().filter(|exported| staging.unread_layers(exported).is_empty()))
     }
 
+    /// A remote engine must not try a push, because somebody else may listen on that port of its machine.
+    async fn can_reach(self, registry: &LoopbackRegistry) -> bool {
+        match self {
+            ImageEngine::Docker => {
+                // The registry serves nothing, so the pull fails in any case.
+                let _ = timeout(REACH_TIMEOUT, self.output(&["pull", "--quiet", &registry.image])).await;
+                registry.was_reached()
+            }
+            ImageEngine::Podman => {
+                let is_remote = self.try_run(&["info", "--format={{.Host.ServiceIsRemote}}"]).await;
+                is_remote.is_some_and(|text| text.trim_ascii() == b"false")
+            }
+            ImageEngine::Buildah => true,
+        }
+    }
+
+    /// Only Docker's images are inspected. The other engines ask for each layer by its uncompressed digest.
     async fn inspect(self, image: &str) -> Option<InspectedImage> {
+        if self != ImageEngine::Docker {
+            return None;
+        }
         serde_json::from_slice(&self.try_run(&["image", "inspect", "--format={{json .}}", image]).await?).ok()
     }
 
@@ -142,15 +174,20 @@ impl ImageEngine {
         let destination = format!("docker://{}", registry.image);
         let arguments = match self {
             ImageEngine::Docker => vec!["push", "--quiet", &registry.image],
-            _ => vec!["push", "--quiet", "--tls-verify=false", image, &destination],
+            // Other formats, which the user may have configured, drop the image's `HEALTHCHECK`.
+            _ => vec![
+                "push",
+                "--quiet",
+                "--tls-verify=false",
+                "--format=v2s2",
+                "--compression-format=gzip",
+                image,
+                &destination,
+            ],
         };
 
         registry.expect(expected);
-        let mut push = pin!(self.try_run(&arguments));
-        let has_succeeded = match timeout(REACH_TIMEOUT, &mut push).await {
-            Ok(output) => output.is_some(),
-            Err(_) => registry.was_reached() && push.await.is_some(),
-        };
+        let has_succeeded = self.try_run(&arguments).await.is_some();
 
         let root = registry.received().context(format_args!("failed to read {image} from {}", self.program()))?;
         Ok(root.filter(|_| has_succeeded))
@@ -159,14 +196,15 @@ impl ImageEngine {
     /// Has the engine write the complete image to a pipe, and keeps the layers that the cluster is missing. The outer
     /// error is a fault of the image.
     pub async fn save_into(self, staging: &ImageStaging, image: &str) -> CliResult<EngineLookup> {
-        let (store, image) = (staging.store.clone(), image.to_owned());
+        let store = staging.store.clone();
+        let image = image.to_owned();
         detached(move || self.save(&store, &image)).await?
     }
 
     fn save(self, store: &BlobStore, image: &str) -> CliResult<EngineLookup> {
         let program = self.program();
-        let complaints = store.dir().join("complaints");
-        let errors = fs::File::create(&complaints).context(complaints.display())?;
+        let stderr_path = store.dir().join("stderr");
+        let errors = fs::File::create(&stderr_path).context(stderr_path.display())?;
 
         let mut command = Command::new(program);
         match self {
@@ -188,8 +226,8 @@ impl ImageEngine {
 
         let status = child.wait().context(program)?;
         if !status.success() {
-            let said = fs::read_to_string(&complaints).unwrap_or_default();
-            return Ok(Err(format!("{program} save ({status}): {}", said.trim())));
+            let stderr = fs::read_to_string(&stderr_path).unwrap_or_default();
+            return Ok(Err(format!("{program} save ({status}): {}", stderr.trim())));
         }
 
         let saved = imported.map_err(|error| CliError::new(error.to_string()))?.pop();

@@ -1,8 +1,9 @@
 //! Receives one image from an engine's `push` command, on a port of the loopback address.
 //!
 //! `save` always writes a complete image, whereas `push` first asks which layers are needed. This is the part of the OCI
-//! distribution API that a push uses. It serves no content, the name of its repository is a secret, and it accepts one
-//! image for each `push` that the client runs.
+//! distribution API that a push uses. It serves no content, and accepts one image, under a random name, for each `push`
+//! that the client runs. Other users of the machine can see that name in the list of processes. They can use it to make
+//! the push fail, but not to read or replace the image.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,7 @@ const TAG: &str = "push";
 
 type RegistryResponse = Response<Empty<Bytes>>;
 
-/// It stops when it is dropped.
+/// A listening registry, which stops when it is dropped.
 pub struct LoopbackRegistry {
     /// The name that the engine must push.
     pub image: String,
@@ -39,13 +40,13 @@ pub struct LoopbackRegistry {
 /// What is known of an image before it is pushed.
 #[derive(Default)]
 pub struct ExpectedPush {
-    /// If it is set, only these blobs are requested, and the engine is told that all others exist.
+    /// If it is set, only these blobs are requested, and the registry reports that all others exist.
     ///
     /// Docker's classic store asks for a layer by the digest that the layer had in some other registry. Only the
     /// manifest, which comes last, shows which layer that is.
     pub only: Option<BTreeSet<Digest>>,
     /// How many layers the cluster has. Docker does not ask for a layer that it has never pushed or pulled, so an
-    /// upload may be one of them. Uploads are passed on early only once the engine has skipped that many.
+    /// upload may be one of them. Uploads are forwarded early only once the engine has skipped that many.
     pub n_in_cluster: usize,
 }
 
@@ -57,9 +58,9 @@ struct RegistryState {
     skipped: BTreeSet<Digest>,
     uploads: BTreeMap<String, BlobUpload>,
     n_uploads: u64,
-    /// The pieces that have arrived, and were not passed on yet.
+    /// The pieces that have arrived, and were not forwarded yet.
     held: Vec<BlobPiece>,
-    pass_on: Box<dyn Fn(BlobPiece) + Send>,
+    forward: Box<dyn Fn(BlobPiece) + Send>,
     root: Option<Digest>,
     was_reached: bool,
     failure: Option<ImageError>,
@@ -73,8 +74,8 @@ struct BlobUpload {
 }
 
 impl LoopbackRegistry {
-    /// Stores blobs in `store`, and calls `pass_on` with the pieces of a layer while the engine is still compressing it.
-    pub async fn open(store: BlobStore, pass_on: impl Fn(BlobPiece) + Send + 'static) -> io::Result<LoopbackRegistry> {
+    /// Stores blobs in `store`, and calls `forward` with the pieces of a layer while the engine is still compressing it.
+    pub async fn open(store: BlobStore, forward: impl Fn(BlobPiece) + Send + 'static) -> io::Result<LoopbackRegistry> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let repository = super::unique_name("copepod-")?;
         let image = format!("{}/{repository}:{TAG}", listener.local_addr()?);
@@ -87,7 +88,7 @@ impl LoopbackRegistry {
             uploads: BTreeMap::new(),
             n_uploads: 0,
             held: Vec::new(),
-            pass_on: Box::new(pass_on),
+            forward: Box::new(forward),
             root: None,
             was_reached: false,
             failure: None,
@@ -226,7 +227,7 @@ impl RegistryState {
     fn add_piece(&mut self, piece: BlobPiece) {
         self.held.push(piece);
         if self.skipped.len() >= self.expected.n_in_cluster {
-            self.held.drain(..).for_each(&self.pass_on);
+            self.held.drain(..).for_each(&self.forward);
         }
     }
 

@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushedBlob};
+use copepod_api::pushed_images::{CHUNK_BYTES, PIECE_BYTES, PiecedBlob, PushedBlob};
 use copepod_base::lock;
 use copepod_oci::{Digest, compress_piece};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -84,7 +84,7 @@ impl PieceSender {
 
     async fn send_piece(&self, upload: &ImageUpload<'_>, piece: BlobPiece) -> CliResult {
         let prepare = move || {
-            let content = piece.read()?;
+            let content = read(&piece.file, piece.offset, PIECE_BYTES)?;
             io::Result::Ok((Digest::of(&content).to_string(), content.len() as u64, compress_piece(&content)?))
         };
         let (digest, size, compressed) = detached(prepare).await?.context("failed to read a layer")?;
@@ -116,11 +116,11 @@ impl PieceSender {
     }
 
     async fn send_chunks(&self, upload: &ImageUpload<'_>, blob: &PushedBlob, path: &Path, offset: u64) -> CliResult {
-        let file = Arc::new(File::open(path).context(path.display())?);
+        let file = File::open(path).context(path.display())?;
         let mut next = Some(offset);
 
         while let Some(offset) = next {
-            let chunk = BlobPiece { file: file.clone(), offset }.read().context(path.display())?;
+            let chunk = read(&file, offset, CHUNK_BYTES).context(path.display())?;
             let size = chunk.len() as u64;
             next = upload.send_chunk(blob, offset, chunk.into()).await?;
 
@@ -131,13 +131,14 @@ impl PieceSender {
     }
 }
 
-impl BlobPiece {
-    fn read(&self) -> io::Result<Vec<u8>> {
-        let rest = self.file.metadata()?.len().saturating_sub(self.offset);
-        let mut content = vec![0; rest.min(PIECE_BYTES as u64) as usize];
-        os::read_at(&self.file, &mut content, self.offset)?;
-        Ok(content)
+fn read(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
+    let mut content = vec![0; limit];
+    let mut length = 0;
+    while let n_read @ 1.. = os::read_at(file, &mut content[length..], offset + length as u64)? {
+        length += n_read;
     }
+    content.truncate(length);
+    Ok(content)
 }
 
 /// Returns the pieces of a file with their digests. An empty file has one piece.
@@ -145,7 +146,7 @@ fn cut(file: &Arc<File>, size: u64) -> io::Result<Vec<(BlobPiece, String)>> {
     let mut pieces = Vec::new();
     for offset in (0..size.max(1)).step_by(PIECE_BYTES) {
         let piece = BlobPiece { file: file.clone(), offset };
-        let digest = Digest::of(&piece.read()?).to_string();
+        let digest = Digest::of(&read(&piece.file, piece.offset, PIECE_BYTES)?).to_string();
         pieces.push((piece, digest));
     }
     Ok(pieces)

@@ -17,7 +17,6 @@ use std::{
 use copepod_api::pushed_images::{self, PIECE_BYTES, PushReceiver, PushedBlob};
 use copepod_oci::{BlobStore, Digest, ImageError, Reference, StoredImage};
 use futures::{StreamExt, channel::mpsc, future};
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -25,7 +24,7 @@ use super::{
     pieces::PieceSender,
     progress::{PushProgress, PushStage},
     staging::{ImageStaging, size_in},
-    upload::{ImageUpload, broke_off},
+    upload::{CommittedImage, ImageCopies, ImageUpload, interrupted},
 };
 use crate::{
     connection::Client,
@@ -76,17 +75,15 @@ impl<'a> ImagePush<'a> {
         self.staging.skip(self.receiver.inventory.as_ref().map_or(&[], |inventory| &inventory.layers))
     }
 
-    /// Asks the node again, because earlier images of this command may have brought layers of the next.
+    /// Asks again which layers can be skipped. A build may take long, and earlier images may have brought more layers.
     pub async fn refresh(&mut self, name: &Reference) -> CliResult {
         self.receiver = self.upload(&name.to_string())?.begin_with_inventory(&[]).await?;
         self.note_pieces();
-        Ok(())
+        self.skip_known_layers()
     }
 
     /// Brings an engine's image into the staging directory, and may begin to send it under `name`.
     pub async fn export(&mut self, engine: ImageEngine, image: &str, name: &Reference) -> CliResult<EngineLookup> {
-        self.skip_known_layers()?;
-
         let name = name.to_string();
         let read = async {
             match self.push_from(engine, image, &name).await? {
@@ -108,7 +105,7 @@ impl<'a> ImagePush<'a> {
 
         let (queue, pieces) = mpsc::unbounded();
         let progress = self.progress();
-        let pass_on = move |piece| {
+        let forward = move |piece| {
             progress.add_waiting(PIECE_BYTES as u64);
             let _ = queue.unbounded_send(piece);
         };
@@ -117,7 +114,7 @@ impl<'a> ImagePush<'a> {
         let exported = CancellationToken::new();
         let export = async {
             let _guard = exported.drop_guard_ref();
-            engine.push_into(&self.staging, image, pass_on).await
+            engine.push_into(&self.staging, image, forward).await
         };
         let upload = self.upload(name)?;
         let send = self.sender.send_pieces(&upload, pieces.take_until(exported.cancelled()));
@@ -146,10 +143,10 @@ impl<'a> ImagePush<'a> {
             progress.enter(PushStage::Copying);
             CliResult::Ok(upload.keepers(image, &committed).await)
         };
-        let (nodes, is_late) = progress.show(&name.to_string(), work).await?;
+        let ImageCopies { nodes, has_timed_out } = progress.show(&name.to_string(), work).await?;
         progress.reset();
 
-        if is_late {
+        if has_timed_out {
             eprintln!(
                 "warning: only one node has the image so far; `copepod get pushedimages` shows the number of copies"
             );
@@ -174,7 +171,7 @@ impl<'a> ImagePush<'a> {
         target: &str,
         image: &StoredImage,
         blobs: &ImageBlobs,
-    ) -> CliResult<Value> {
+    ) -> CliResult<CommittedImage> {
         let listed: Vec<PushedBlob> =
             blobs.keys().map(|(digest, size)| PushedBlob { digest: digest.to_string(), size: *size }).collect();
         self.receiver = upload.begin_with_inventory(&listed).await?;
@@ -184,7 +181,7 @@ impl<'a> ImagePush<'a> {
         let mut offsets = Vec::new();
         for ((blob, path), offset) in listed.into_iter().zip(blobs.values()).zip(&self.receiver.offsets) {
             if let Some(offset) = offset {
-                let path = path.as_deref().ok_or_else(|| broke_off("the node no longer has a layer that it had"))?;
+                let path = path.as_deref().ok_or_else(|| interrupted("the node no longer has a layer that it had"))?;
                 missing.push((blob, path));
                 offsets.push(*offset);
             }

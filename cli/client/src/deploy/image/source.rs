@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use clap::{Args, ValueEnum};
 use copepod_oci::{BlobStore, Reference, StoredImage};
 
-use super::{detached, engine::ImageEngine, push::ImagePush, upload::broke_off};
+use super::{detached, engine::ImageEngine, push::ImagePush, upload::interrupted};
 use crate::{
     connection::Client,
     error::{CliError, CliResult, ErrorContext},
@@ -59,7 +59,7 @@ pub async fn push_all(
     };
 
     let outcome = stop_on_signal().run_until_cancelled(Box::pin(work)).await;
-    outcome.unwrap_or_else(|| Err(broke_off("the operation was interrupted")))
+    outcome.unwrap_or_else(|| Err(interrupted("the operation was interrupted")))
 }
 
 /// Whether `image` is a file or an OCI layout. A plain directory that is called like the image is neither.
@@ -75,7 +75,9 @@ fn is_file(image: &str) -> bool {
 /// The images of a file keep their manifests, and therefore their digests.
 async fn push_file(push: &mut ImagePush<'_>, wanted: &ImagePushArgs) -> CliResult {
     let store = push.staging.store.clone();
-    let (staging, image, name) = (store.clone(), wanted.image.clone(), wanted.name.clone());
+    let staging = store.clone();
+    let image = wanted.image.clone();
+    let name = wanted.name.clone();
     let import = detached(move || match image.as_str() {
         "-" => staging.import_from(&mut io::stdin().lock(), "standard input", name.as_deref()),
         path => staging.import(Path::new(path), name.as_deref()),
@@ -98,6 +100,7 @@ async fn push_named(push: &mut ImagePush<'_>, wanted: &ImagePushArgs, local_stor
     let is_tagged = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let tagged = if is_tagged { image.clone() } else { format!("{image}:latest") };
 
+    push.skip_known_layers()?;
     let mut reasons = Vec::new();
     for source in ImageSource::value_variants().iter().filter(|it| wanted.from.is_none_or(|from| from == **it)) {
         let found = match (source.engine(), &local_store) {

@@ -1,7 +1,7 @@
 //! The directory in which the layers of a push wait until they are sent.
 //!
 //! It is an OCI layout. Before an engine exports an image into it, each layer that the cluster already has gets an empty
-//! file there. Every kind of export skips a blob whose file exists, so only the missing layers are read.
+//! file there. A build and a push skip the blobs whose files exist, so only the missing layers are read.
 
 use std::{
     collections::BTreeMap,
@@ -25,11 +25,12 @@ use crate::{
 /// A directory that has not changed for this long was left by a command that was killed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// It is removed when it is dropped.
+/// The staging directory of one command, which is removed when it is dropped.
 pub struct ImageStaging {
     pub store: BlobStore,
     /// The blobs that the cluster has, by the digest of their uncompressed content.
     in_cluster: BTreeMap<Digest, SizedBlob>,
+    placeholders: Vec<PathBuf>,
     _directory: TempDir,
 }
 
@@ -52,7 +53,7 @@ impl ImageStaging {
     fn within(directory: TempDir, architecture: &str) -> CliResult<ImageStaging> {
         let store = BlobStore::open(&directory.path().join("store")).context(directory.path().display())?;
         let store = store.for_architecture(architecture).without_syncs();
-        Ok(ImageStaging { store, in_cluster: BTreeMap::new(), _directory: directory })
+        Ok(ImageStaging { store, in_cluster: BTreeMap::new(), placeholders: Vec::new(), _directory: directory })
     }
 
     /// Sets what the next images must be built for.
@@ -60,8 +61,14 @@ impl ImageStaging {
         self.store = self.store.clone().for_architecture(architecture);
     }
 
-    /// Makes exports skip these layers.
+    /// Makes exports skip these layers instead of the previous ones. Of several blobs with the same content, the first
+    /// is used.
     pub fn skip(&mut self, layers: &[VerifiedLayer]) -> CliResult {
+        for path in self.placeholders.drain(..) {
+            fs::remove_file(&path).context(path.display())?;
+        }
+        self.in_cluster.clear();
+
         for layer in layers {
             let blob: Digest = layer.blob.digest.parse().context("the cluster's list of layers")?;
             let diff_id: Digest = layer.diff_id.parse().context("the cluster's list of layers")?;
@@ -69,6 +76,7 @@ impl ImageStaging {
             for path in [&blob, &diff_id].map(|digest| self.store.blob_path(digest)) {
                 if !path.exists() {
                     File::create(&path).context(path.display())?;
+                    self.placeholders.push(path);
                 }
             }
             self.in_cluster.entry(diff_id).or_insert((blob, layer.blob.size));
@@ -170,5 +178,9 @@ mod tests {
         assert!(staging.unread_layers(&exported).is_empty());
         let layers = staging.with_layers_of_cluster(&exported).unwrap().layers;
         assert_eq!(layers.into_iter().map(|it| (it.blob, it.size)).collect::<Vec<_>>(), [(in_cluster, 500), (edit, 4)]);
+
+        // Another node receives the push.
+        staging.skip(&[]).unwrap();
+        assert!(!staging.store.has_blob(&base) && staging.unread_layers(&exported).len() == 1);
     }
 }

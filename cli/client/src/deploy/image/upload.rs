@@ -28,6 +28,23 @@ const ANSWER_MAX: Duration = Duration::from_secs(600);
 const COPY_MIN: Duration = Duration::from_secs(30);
 const COPY_BYTES_A_SECOND: u64 = 5_000_000;
 
+/// The response to a commit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct CommittedImage {
+    /// How many nodes will keep the image.
+    copies: usize,
+    /// The nodes that are listed as keepers, but are not ready.
+    away: Vec<String>,
+}
+
+/// The outcome of the wait for the copies of an image.
+#[derive(Default)]
+pub struct ImageCopies {
+    pub nodes: Vec<String>,
+    pub has_timed_out: bool,
+}
+
 /// The requests for one name.
 pub struct ImageUpload<'a> {
     client: &'a Client,
@@ -70,17 +87,18 @@ impl<'a> ImageUpload<'a> {
         self.request(Method::PUT, "?piece=true", compressed).await.map(drop)
     }
 
-    /// Returns the offset at which the blob goes on, unless it is whole.
+    /// Returns the offset at which the blob continues, unless it is complete.
     pub async fn send_chunk(&self, blob: &PushedBlob, offset: u64, chunk: Bytes) -> CliResult<Option<u64>> {
         let query = format!("?digest={}&size={}&offset={offset}", blob.digest, blob.size);
         Ok(self.request(Method::PUT, &query, chunk).await?["offset"].as_u64())
     }
 
     /// Has the node join the pieces and verify the image, which the name means from then on.
-    pub async fn commit(&self, image: &str, manifest: &str, pieced: &[PiecedBlob]) -> CliResult<Value> {
+    pub async fn commit(&self, image: &str, manifest: &str, pieced: &[PiecedBlob]) -> CliResult<CommittedImage> {
         let query = format!("?image={}&manifest={manifest}", image.replace('[', "%5B").replace(']', "%5D"));
         let body = if pieced.is_empty() { Bytes::new() } else { json!(pieced).to_string().into() };
-        self.request(Method::POST, &query, body).await
+        let response = self.request(Method::POST, &query, body).await?;
+        serde_json::from_value(response).context("the server's response to a push")
     }
 
     /// A chunk of a blob, from any node that has the image.
@@ -112,18 +130,15 @@ impl<'a> ImageUpload<'a> {
                 Ok(Ok(Err(status))) if status.code() >= 500 => return Err(explained(&status).caused_by(None)),
                 Ok(Ok(Err(status))) => return Err(explained(&status)),
                 Ok(Err(error)) => error.message,
-                Err(_) => return Err(broke_off("the server is not responding")),
+                Err(_) => return Err(interrupted("the server is not responding")),
             };
-            Err(broke_off(&why).caused_by(FailureCause::Unavailable))
+            Err(interrupted(&why).caused_by(FailureCause::Unavailable))
         };
         Wait::retrying(self.client, RETRY_TIME).request(attempt).await
     }
 
-    /// Waits until as many nodes have the image as the answer to its commit says. Returns those that do, and whether the
-    /// wait has timed out.
-    pub async fn keepers(&self, image: &StoredImage, committed: &Value) -> (Vec<String>, bool) {
-        let copies = committed["copies"].as_u64().unwrap_or(1);
-        let is_away = |node: &String| committed["away"].as_array().into_iter().flatten().any(|away| away == node);
+    /// Waits until as many nodes have the image as the answer to its commit says.
+    pub async fn keepers(&self, image: &StoredImage, committed: &CommittedImage) -> ImageCopies {
         let timeout = COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
         let mut wait = Wait::new(self.client, "the copies of the image").timeout(timeout);
         let manifest = image.manifest.to_string();
@@ -131,21 +146,22 @@ impl<'a> ImageUpload<'a> {
         loop {
             let object = wait.next([&mut watched]).await.ok().and(watched.find());
             let Some(Ok(PushedImage { spec, status })) = object.map(PushedImage::deserialize) else {
-                return (Vec::new(), false);
+                return ImageCopies::default();
             };
             let keepers = status.nodes.into_iter().filter(|keeper| keeper.manifest == manifest);
-            let nodes: Vec<String> = keepers.map(|keeper| keeper.name).filter(|node| !is_away(node)).collect();
-            if nodes.len() as u64 >= copies || spec.manifest != manifest {
-                return (nodes, false);
+            let nodes: Vec<String> =
+                keepers.map(|keeper| keeper.name).filter(|node| !committed.away.contains(node)).collect();
+            if nodes.len() >= committed.copies.max(1) || spec.manifest != manifest {
+                return ImageCopies { nodes, has_timed_out: false };
             }
             if wait.is_late() {
-                return (nodes, true);
+                return ImageCopies { nodes, has_timed_out: true };
             }
         }
     }
 }
 
-pub fn broke_off(why: &str) -> CliError {
+pub fn interrupted(why: &str) -> CliError {
     CliError::new(format!("the push was interrupted: {why}")).hint(
         "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
              complete",
@@ -163,7 +179,7 @@ fn explained(status: &Status) -> CliError {
         }
         // It is about no object, so a node has lost what was uploaded.
         404 if status.reason() == "NotFound" && status.details().is_none() => {
-            broke_off(status.message()).caused_by(FailureCause::UploadLost)
+            interrupted(status.message()).caused_by(FailureCause::UploadLost)
         }
         413 => refused(status).hint("`copepod delete pushedimage NAME` frees an image's disk space within 70 minutes"),
         _ => refused(status),

@@ -13,7 +13,7 @@ use crate::{
     Digest, ImageAccessPolicy, ImageError, Platform, Reference, RegistryAuthConfig, StoredImage, store::ReferenceRecord,
 };
 
-const OFFER: &str = "offer";
+pub(super) const OFFER: &str = "offer";
 
 /// Returns the manifest that an offer for this digest has for this machine.
 pub fn offered_manifest(digest: &Digest, offer: &ImageOffer) -> Result<Digest, ImageError> {

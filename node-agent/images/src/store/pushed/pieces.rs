@@ -4,7 +4,11 @@
 //! therefore stored under its own digest, and the last request of a push says which pieces make up which blob. Pieces can
 //! arrive in any order, and a repeated push finds those of an interrupted one.
 
-use std::{fs, io, path::PathBuf, time::Instant};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant, SystemTime},
+};
 
 use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushInventory, PushedBlob, VerifiedLayer};
 use copepod_base::{Durability, lock};
@@ -16,6 +20,9 @@ use crate::{Digest, ImageError};
 /// The start of the name of every piece. `sweep` therefore keeps or removes all pieces of a namespace together.
 pub(super) const PIECE: &str = "piece";
 
+/// A piece of this age is removed even if the namespace never stops pushing.
+const PIECE_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
+
 /// How many layers and pieces an inventory lists, so that it fits into one response. A client sends the others again.
 const LISTED_LAYERS_MAX: usize = 5_000;
 const LISTED_PIECES_MAX: usize = 10_000;
@@ -23,8 +30,13 @@ const LISTED_PIECES_MAX: usize = 10_000;
 impl PushedBlobs {
     /// Lists what a push to this namespace does not have to send.
     pub fn inventory(&self, namespace: &str) -> Result<PushInventory, ImageError> {
+        // A client uses the first blob with a layer's content. The oldest keeps an unchanged image at the same digest.
+        let dir = self.directory(namespace)?;
+        let mut layers = Vec::from_iter(self.verified_layers(namespace)?);
+        layers.sort_by_cached_key(|layer| written_at(&dir.join(layer.blob.hex())));
+
         let mut inventory = PushInventory::default();
-        for layer in self.verified_layers(namespace)?.into_iter().take(LISTED_LAYERS_MAX) {
+        for layer in layers.into_iter().take(LISTED_LAYERS_MAX) {
             let blob = PushedBlob { digest: layer.blob.to_string(), size: layer.size };
             inventory.layers.push(VerifiedLayer { blob, diff_id: layer.diff_id.to_string() });
         }
@@ -104,9 +116,17 @@ impl PushedBlobs {
         Ok(self.directory(namespace)?.join(format!("{PIECE}.{}", digest.hex())))
     }
 
-    fn pieces(&self, namespace: &str) -> Result<Vec<PathBuf>, ImageError> {
+    pub(super) fn pieces(&self, namespace: &str) -> Result<Vec<PathBuf>, ImageError> {
         let mut files = children(&self.directory(namespace)?);
         files.retain(|path| hex_of(path) == PIECE);
         Ok(files)
     }
+}
+
+pub(super) fn is_abandoned(path: &Path) -> bool {
+    hex_of(path) == PIECE && written_at(path).and_then(|at| at.elapsed().ok()).is_some_and(|age| age > PIECE_AGE_MAX)
+}
+
+fn written_at(path: &Path) -> Option<SystemTime> {
+    path.metadata().and_then(|metadata| metadata.modified()).ok()
 }

@@ -10,7 +10,7 @@ use super::*;
 struct Fixture {
     registry: LoopbackRegistry,
     store: BlobStore,
-    passed_on: mpsc::Receiver<u64>,
+    forwarded: mpsc::Receiver<u64>,
     _directory: TempDir,
 }
 
@@ -18,11 +18,11 @@ impl Fixture {
     async fn open() -> Fixture {
         let directory = TempDir::new().unwrap();
         let store = BlobStore::open(directory.path()).unwrap().without_syncs();
-        let (offsets, passed_on) = mpsc::channel();
-        let pass_on = move |piece: BlobPiece| offsets.send(piece.offset).unwrap();
+        let (offsets, forwarded) = mpsc::channel();
+        let forward = move |piece: BlobPiece| offsets.send(piece.offset).unwrap();
 
-        let registry = LoopbackRegistry::open(store.clone(), pass_on).await.unwrap();
-        Fixture { registry, store, passed_on, _directory: directory }
+        let registry = LoopbackRegistry::open(store.clone(), forward).await.unwrap();
+        Fixture { registry, store, forwarded, _directory: directory }
     }
 
     /// A relative path is in the registry's repository. Returns the status and the location.
@@ -84,7 +84,7 @@ async fn it_requests_only_the_blobs_that_are_expected() {
 }
 
 #[tokio::test]
-async fn pieces_are_passed_on_early_unless_the_cluster_may_have_their_layer() {
+async fn pieces_are_forwarded_early_unless_the_cluster_may_have_their_layer() {
     let fixture = Fixture::open().await;
     let layer = vec![7; 2 * PIECE_BYTES + 1];
     let in_cluster = Digest::of(b"base");
@@ -98,6 +98,6 @@ async fn pieces_are_passed_on_early_unless_the_cluster_may_have_their_layer() {
 
         let (_, location) = fixture.request(Method::POST, "blobs/uploads/", b"").await;
         assert_eq!(fixture.request(Method::PATCH, &location, &layer).await.0, 202);
-        assert_eq!(fixture.passed_on.try_iter().collect::<Vec<_>>(), expected);
+        assert_eq!(fixture.forwarded.try_iter().collect::<Vec<_>>(), expected);
     }
 }
