@@ -1,4 +1,4 @@
-# The example of docs/applications/django.md.
+# The example of docs/guide/django.md.
 name: shop
 
 x-app: &app

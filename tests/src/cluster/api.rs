@@ -5,7 +5,6 @@ pub(crate) mod forecast;
 pub(crate) mod invalid_requests;
 pub(crate) mod manifests;
 mod projects;
-pub(crate) mod readme;
 pub(crate) mod refusals;
 pub(crate) mod transactions;
 pub(crate) mod users;

@@ -13,19 +13,22 @@ use std::{
 use serde_json::Value;
 
 use self::shop::{DjangoShop, HOST, ROOT, request};
-use crate::cluster::{
-    api::readme::commands,
-    harness::{string, text},
-};
+use crate::cluster::harness::{string, text};
 
 const APPLY: &str = "copepod -n shop apply -f . --build";
 
 /// The commands of each section of the page. The first one copies the project from a checkout.
 fn sections() -> Vec<String> {
-    let page = fs::read_to_string(format!("{ROOT}/docs/applications/django.md")).expect("the page");
-    let mut sections: Vec<String> = page.split("\n## ").skip(1).map(|section| commands(section).join("\n")).collect();
+    let page = fs::read_to_string(format!("{ROOT}/docs/guide/django.md")).expect("the page");
+    let mut sections: Vec<String> = page.split("\n## ").skip(1).map(commands).collect();
     sections[0].insert_str(0, "cd .. && rmdir shop\n");
     sections
+}
+
+/// The contents of a section's `sh` blocks.
+fn commands(section: &str) -> String {
+    let blocks = section.split("```sh\n").skip(1);
+    blocks.filter_map(|block| block.split("```").next()).collect()
 }
 
 #[test]
