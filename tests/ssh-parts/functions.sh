@@ -1,14 +1,14 @@
-# The functions that the parts of tests/ssh share. The file `said` has the output of the last command.
+# The functions that tests/guide and the parts of tests/ssh share. The file `said` has the output of the last command.
 # shellcheck shell=sh disable=SC2154 # tests/ssh sets the shared variables.
 set -eu
 
 clean() {
     set +e
     rm -f watching visiting
-    for name in m1 m2 m3; do is_off $name || kill -9 "$(cat $name/first)"; done
+    for name in $machines; do is_off "$name" || kill -9 "$(cat "$name/first")"; done
     ip netns pids "$laptop" | xargs -r kill -9
     wait
-    for name in m1 m2 m3; do "$tests/systemd-machine" remove "$work/$name" $name; done
+    for name in $machines; do "$tests/systemd-machine" remove "$work/$name" "$name"; done
     umount -l "$work"/m?/machine
     ip netns delete "$laptop"
     ip netns delete "$router"
@@ -16,7 +16,7 @@ clean() {
 }
 
 fail() {
-    for name in m1 m2 m3; do is_off $name || inside $name journalctl --no-pager -n 30 >&2 || :; done
+    for name in $machines; do is_off "$name" || inside "$name" journalctl --no-pager -n 30 >&2 || :; done
     cat said >&2
     echo "FAILED: $*" >&2
     exit 1

@@ -1,4 +1,4 @@
-# Starts the laptop, three machines, and the router between them.
+# Starts the laptop, the machines, and the router between them.
 # shellcheck shell=sh disable=SC2154 # tests/ssh sets the shared variables.
 set -eu
 
@@ -18,6 +18,9 @@ ip -n "$laptop" address add "$laptop_address/24" dev uplink
 ip -n "$laptop" link set uplink up
 ip -n "$laptop" route add "$public.0/24" via "${laptop_address%.*}.1"
 
+# `address_map FROM TO` pairs each machine's address in one network with its address in the other.
+address_map() { for name in $machines; do echo "$1.1${name#m} : $2.1${name#m}"; done | paste -sd,; }
+
 ip netns exec "$router" sysctl -qw net.ipv4.ip_forward=1
 ip netns exec "$router" nft -f - <<END
 table ip cloud {
@@ -25,11 +28,11 @@ table ip cloud {
     set closed { type inet_service; }
     chain inbound {
         type nat hook prerouting priority dstnat
-        iifname internet dnat to ip daddr map { $public.11 : $private.11, $public.12 : $private.12, $public.13 : "$private.13" }
+        iifname internet dnat to ip daddr map { $(address_map "$public" "$private") }
     }
     chain outbound {
         type nat hook postrouting priority srcnat
-        oifname internet snat to ip saddr map { "$private.11" : $public.11, "$private.12" : $public.12, "$private.13" : $public.13 }
+        oifname internet snat to ip saddr map { $(address_map "$private" "$public") }
     }
     chain firewall {
         type filter hook forward priority filter
@@ -53,12 +56,12 @@ END
 printf '#!/bin/sh\nexec /usr/bin/ssh -F %s "$@"\n' "$work/ssh-config" > bin/ssh
 chmod +x bin/ssh
 
-for name in m1 m2 m3; do
-    mkdir -p $name/data $name/log $name/machine
-    mount -t tmpfs machine $name/machine
-    power_on $name
-    wait_until "systemd runs on $name" inside $name systemctl is-system-running
-    inside $name sh -e <<END
+for name in $machines; do
+    mkdir -p "$name/data" "$name/log" "$name/machine"
+    mount -t tmpfs machine "$name/machine"
+    power_on "$name"
+    wait_until "systemd runs on $name" inside "$name" systemctl is-system-running
+    inside "$name" sh -e <<END
 useradd --create-home --home-dir /var/lib/ada --shell /bin/bash ada
 echo "ada:$password" | chpasswd
 echo 'echo a login script prints this' > /var/lib/ada/.bashrc
@@ -67,7 +70,7 @@ rm -f /etc/resolv.conf
 install -m 644 $work/resolv.conf /etc/resolv.conf
 install -m 644 $work/key.pub /etc/ssh/test-keys
 END
-    start_sshd $name
+    start_sshd "$name"
 done
 inside m2 sh -c 'echo "ada ALL=(ALL) ALL" > /etc/sudoers.d/ada'
 inside m3 sh -c 'echo "ada ALL=(ALL) NOPASSWD: ALL" > /etc/sudoers.d/ada'
