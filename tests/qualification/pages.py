@@ -132,7 +132,9 @@ def compatibility(outcomes: Mapping[str, Outcome]) -> str:
         [*SUITES[part], suite_result(outcomes[part]), outcomes[part].release] for part in SUITES if part in outcomes
     ]
     if programs := outcomes.get("ecosystem"):
-        rows += [[*row, programs.release] for _, row in table_rows(programs.text)]
+        # A run that ended early has no table.
+        tried = [row for _, row in table_rows(programs.text)] or [["Third-party programs", "–", programs.state]]
+        rows += [[*row, programs.release] for row in tried]
     return table(["Suite or program", "What was tested", "Result", "Version"], rows)
 
 

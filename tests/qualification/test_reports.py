@@ -57,6 +57,9 @@ class Pages(unittest.TestCase):
             rows = pages.compatibility({"ingress": Outcome("1.0", state, passed_of(3, 3))})
             self.assertTrue(rows.endswith(f"| {result} | 1.0 |"))
 
+        aborted = Outcome("1.0", "failed", "It did not run to its end.")
+        self.assertTrue(pages.compatibility({"ecosystem": aborted}).endswith("| failed | 1.0 |"))
+
     def test_the_manual_shows_the_recorded_results(self) -> None:
         results = pages.RESULTS.read_text()
         self.assertEqual(pages.with_results(results, {}), results)
