@@ -286,6 +286,22 @@ fn a_standby_that_is_turned_off_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_standby_is_dropped_even_if_its_node_was_given_up_before_it_had_reported_it() {
+    let mut scene = Scene::with_standby("1m");
+    scene.stalls_rounds = true;
+    assert_eq!(scene.run(5), "");
+
+    // The round ends after the last answer of n2, and the PV stops naming n2 before the next question.
+    let mut standby = copy_on("n2", "pv", CopyRole::Standby, 5, "shop");
+    standby.marker.standby = Some(StandbyMarker { generation: 5, taken: scene.now(), ..StandbyMarker::default() });
+    scene.copies.push(standby);
+    scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: "off"}}}));
+    scene.put(PERSISTENT_VOLUMES, "", "pv", VolumeEdit::new().standby_node(None).patch());
+
+    assert_eq!(scene.run(5), "dropStandby n2");
+}
+
+#[test]
 fn a_standby_that_is_ahead_of_its_source_is_used_again_when_it_is_turned_on() {
     let mut scene = Scene::new(VolumeEdit::new());
     let mut ahead = copy_on("n3", "pv", CopyRole::Standby, 5, "shop");

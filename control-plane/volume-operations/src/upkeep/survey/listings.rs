@@ -91,7 +91,7 @@ impl NodeListings {
 
     /// Brings the set of nodes up to date, and adds the answers that have arrived to the inventory.
     pub fn receive(&mut self, turn: &mut Turn<'_>, users: &CopyUsers, inventory: &mut CopyInventory) {
-        let surveyed = surveyed_nodes(turn.view, users, inventory);
+        let surveyed = surveyed_nodes(turn.view, users, inventory, &self.nodes);
         self.nodes.retain(|name, NodeListing { state, .. }| {
             surveyed.get(name).is_some_and(|now| now.uid == state.uid && now.is_reporting == state.is_reporting)
         });
@@ -157,7 +157,15 @@ impl NodeListing {
 }
 
 /// Returns the nodes that may have a copy. After a restore of the state, any node may.
-fn surveyed_nodes(view: &View, users: &CopyUsers, inventory: &CopyInventory) -> BTreeMap<String, SurveyedNode> {
+///
+/// The nodes in `earlier` stay. One of them may have received a copy since its last answer, and its agent sets
+/// `HAS_VOLUMES_ANNOTATION` only when it next connects.
+fn surveyed_nodes(
+    view: &View,
+    users: &CopyUsers,
+    inventory: &CopyInventory,
+    earlier: &BTreeMap<String, NodeListing>,
+) -> BTreeMap<String, SurveyedNode> {
     let copies = inventory.by_volume();
     let mut holders = BTreeMap::<&str, SurveyedNode>::new();
     let mut asks_all = false;
@@ -179,7 +187,8 @@ fn surveyed_nodes(view: &View, users: &CopyUsers, inventory: &CopyInventory) -> 
         let name = object.key.name();
         let holder = holders.remove(name);
         let has_unused = object.meta.annotations.contains_key(UNUSED_COPIES_ANNOTATION);
-        if asks_all || has_unused || holder.is_some() || object.meta.annotations.contains_key(HAS_VOLUMES_ANNOTATION) {
+        let has_had_copies = earlier.contains_key(name) || object.meta.annotations.contains_key(HAS_VOLUMES_ANNOTATION);
+        if asks_all || has_unused || holder.is_some() || has_had_copies {
             let mut node = holder.unwrap_or_default();
             node.uid.clone_from(&object.meta.uid);
             node.is_reporting = is_reporting(view, name);
