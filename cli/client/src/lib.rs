@@ -20,3 +20,4 @@ pub mod os;
 pub mod output;
 pub mod verbs;
 pub mod volumes;
+mod width;

@@ -15,7 +15,8 @@ use crate::{
     error::{CliError, CliResult, unanswered},
     flags::moments::{self, IntervalArgs, local_time},
     manifests::{self, sources::ManifestSources},
-    output::{self, field_lines, list, printable, time},
+    output::{field_lines, list, printable, time},
+    width::print_table,
 };
 
 /// Changes of a transaction that are listed; `-o json` has all.
@@ -154,7 +155,7 @@ pub async fn history(history: HistoryArgs, client: &Client, namespace: Option<&s
         );
         return Ok(());
     }
-    print!("{}", output::table(&rows));
+    print_table(&rows);
     Ok(())
 }
 

@@ -23,7 +23,8 @@ use crate::{
     connection::Client,
     deploy::releases,
     error::CliResult,
-    output::{table, unquoted},
+    output::unquoted,
+    width::print_table,
 };
 
 #[derive(Args)]
@@ -100,7 +101,7 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
     if output.is_some() {
         println!("{:#}", Value::Array(items));
     } else {
-        print!("{}", table(&rows));
+        print_table(&rows);
     }
     Ok(())
 }

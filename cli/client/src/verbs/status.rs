@@ -16,8 +16,8 @@ use crate::{
     connection::Client,
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
-    os,
     output::say,
+    width,
 };
 use screen::Screen;
 pub(super) use screen::state;
@@ -50,9 +50,8 @@ pub async fn run(args: OverviewArgs, client: &Client, namespace: Option<&str>) -
         set_field(&mut answer, ["cluster"], json!({"name": cluster.name, "address": cluster.address}));
         println!("{answer:#}");
     } else {
-        let terminal = os::terminal_size().filter(|_| io::stdout().is_terminal());
-        let limit = (!args.all).then(|| Screen::of(terminal));
-        say!("{}", screen::render(&cluster.to_string(), &overview, limit, Timestamp::now()).join("\n"));
+        let screen = Screen::of(width::terminal_size());
+        say!("{}", screen::render(&cluster.to_string(), &overview, screen, args.all, Timestamp::now()).join("\n"));
     }
 
     exit_result(overview.verdict)
@@ -101,7 +100,7 @@ pub(super) fn unsupported() -> CliError {
 
 /// Prints all problems in full, for `copepod why`.
 pub(super) fn print_problems(overview: &StatusOverview) {
-    say!("{}", screen::attention(overview).join("\n"));
+    say!("{}", screen::attention(overview, Screen::of(width::terminal_size())).join("\n"));
 }
 
 #[cfg(test)]

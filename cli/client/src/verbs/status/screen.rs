@@ -6,7 +6,10 @@ use copepod_problems::{
     StatusProblem, StatusVerdict,
 };
 
-use crate::output::{abridged, counted, plain, table};
+use crate::{
+    output::{abridged, counted, plain},
+    width,
+};
 
 /// The rows for two blank lines, an error message and the next prompt.
 const RESERVED_ROWS: usize = 4;
@@ -16,63 +19,90 @@ const TABLE_ROWS_MIN: usize = 5;
 
 const CORDONED_SHOWN_MAX: usize = 5;
 
-/// The size of a terminal. It wraps long lines, so URLs and commands stay intact but take more rows.
+/// The width of the labels of the heading.
+const LABEL_WIDTH: usize = 11;
+
+/// The indentation of the later lines of a problem's sentences.
+const PROBLEM_INDENT: usize = 4;
+
+/// The size of the output.
 #[derive(Clone, Copy)]
 pub(super) struct Screen {
     columns: usize,
     rows: usize,
+    /// Lines are broken only for a terminal.
+    is_terminal: bool,
 }
 
 impl Screen {
-    /// Takes the columns and rows that a terminal reports. The default is 80 by 24.
-    pub(super) fn of(terminal: Option<(u16, u16)>) -> Screen {
-        let (columns, rows) = terminal.filter(|(columns, rows)| *columns > 0 && *rows > 0).unwrap_or((80, 24));
-        Screen { columns: columns.into(), rows: rows.into() }
+    /// Takes the columns and rows of a terminal, if the output is one.
+    pub(super) fn of(terminal: Option<(usize, usize)>) -> Screen {
+        let (columns, rows) = terminal.unwrap_or(width::DEFAULT_SIZE);
+        Screen { columns, rows, is_terminal: terminal.is_some() }
     }
 
     fn height(self, lines: &[String]) -> usize {
         lines.iter().map(|line| line.chars().count().div_ceil(self.columns).max(1)).sum()
     }
+
+    fn wrap(self, text: &str, indent: usize) -> Vec<String> {
+        if self.is_terminal { width::wrapped(text, indent, self.columns) } else { vec![text.to_owned()] }
+    }
+
+    /// Returns the lines of a problem's sentence, shortened to a number of rows.
+    fn fit(self, text: &str, rows: usize) -> Vec<String> {
+        let longest = text.chars().count().min(rows.saturating_mul(self.columns));
+        let mut forms = (0..=longest).rev().map(|length| self.wrap(&shorten(text, length), PROBLEM_INDENT));
+        forms.find(|lines| self.height(lines) <= rows).unwrap_or_default()
+    }
 }
 
-/// Returns the lines of `copepod status`. Without a screen, nothing is omitted or shortened.
-pub(super) fn render(cluster: &str, overview: &StatusOverview, screen: Option<Screen>, now: Timestamp) -> Vec<String> {
-    let heading = heading(cluster, overview, now);
-    let all = &overview.applications;
-    let Some(screen) = screen else {
-        return [heading, applications(all, all.len()), attention(overview)].join(&String::new());
-    };
+/// Returns the lines of `copepod status`. With `shows_all`, nothing is omitted or shortened.
+pub(super) fn render(
+    cluster: &str,
+    overview: &StatusOverview,
+    screen: Screen,
+    shows_all: bool,
+    now: Timestamp,
+) -> Vec<String> {
+    let heading =
+        Vec::from_iter(heading(cluster, overview, now).iter().flat_map(|line| screen.wrap(line, LABEL_WIDTH)));
+    let n_all = overview.applications.len();
+    let table = |n_shown| applications(&overview.applications, n_shown, screen);
+    if shows_all {
+        return [heading, table(n_all), attention(overview, screen)].join(&String::new());
+    }
 
     let room = screen.rows.saturating_sub(RESERVED_ROWS + screen.height(&heading));
-    let table_rows = screen.height(&applications(all, all.len())).min(TABLE_ROWS_MIN);
+    let table_rows = screen.height(&table(n_all)).min(TABLE_ROWS_MIN);
     let problems = fitted_attention(overview, screen, room.saturating_sub(table_rows));
 
     let room = room.saturating_sub(screen.height(&problems));
-    let n_shown = (1..=all.len().min(room)).rfind(|count| screen.height(&applications(all, *count)) <= room);
-    [heading, applications(all, n_shown.unwrap_or(0)), problems].join(&String::new())
+    let n_shown = (1..=n_all.min(room)).rfind(|count| screen.height(&table(*count)) <= room);
+    [heading, table(n_shown.unwrap_or(0)), problems].join(&String::new())
 }
 
 /// Returns the verdict, what could not be checked, and all problems in full.
-pub(super) fn attention(overview: &StatusOverview) -> Vec<String> {
-    let mut lines = introduction(overview);
-    lines.extend(overview.problems.iter().flat_map(|problem| details(problem, usize::MAX)));
+pub(super) fn attention(overview: &StatusOverview, screen: Screen) -> Vec<String> {
+    let mut lines = introduction(overview, screen);
+    lines.extend(overview.problems.iter().flat_map(|problem| details(problem, screen, usize::MAX)));
     lines
 }
 
 /// Shortens `attention` to `room` rows. The worst problem always has its details, even if that takes more.
 fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> Vec<String> {
-    let complete = attention(overview);
+    let complete = attention(overview, screen);
     let Some((worst, others)) = overview.problems.split_first() else { return complete };
     if screen.height(&complete) <= room {
         return complete;
     }
 
-    let mut lines = introduction(overview);
+    let mut lines = introduction(overview, screen);
     // The last row says where the rest is.
     let room = room.saturating_sub(1);
     let free = room.saturating_sub(screen.height(&lines));
-    let in_full = details(worst, usize::MAX);
-    lines.extend(if screen.height(&in_full) <= free { in_full } else { details(worst, screen.columns) });
+    let in_full = details(worst, screen, usize::MAX);
+    lines.extend(if screen.height(&in_full) <= free { in_full } else { details(worst, screen, 1) });
 
     let mut n_listed = 0;
     for problem in others {
@@ -84,12 +114,12 @@ fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> V
         // The hint of a warning must leave a row for each later problem.
         let n_later = others.len() - n_listed - 1;
         let reserved = if problem.severity == AlertSeverity::Critical { 0 } else { n_later };
-        let in_full = details(problem, usize::MAX);
+        let in_full = details(problem, screen, usize::MAX);
         if screen.height(&in_full) + reserved <= free {
             lines.extend(in_full);
         } else {
             let rows = free.saturating_sub(n_later).max(2).min(free);
-            lines.push(shorten(&format!("{}: {}", title(problem), problem.message), rows * screen.columns));
+            lines.extend(screen.fit(&format!("{}: {}", title(problem), problem.message), rows));
         }
         n_listed += 1;
     }
@@ -100,9 +130,9 @@ fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> V
     lines
 }
 
-fn introduction(overview: &StatusOverview) -> Vec<String> {
+fn introduction(overview: &StatusOverview, screen: Screen) -> Vec<String> {
     let mut lines = vec![verdict(overview)];
-    lines.extend(overview.unchecked.iter().map(|reason| format!("unknown: {reason}")));
+    lines.extend(overview.unchecked.iter().flat_map(|why| screen.wrap(&format!("unknown: {why}"), PROBLEM_INDENT)));
     lines
 }
 
@@ -135,7 +165,7 @@ fn last_backup(schedules: &[ScheduleOverview], now: Timestamp) -> String {
 }
 
 /// Returns a table of the first `n_shown` applications.
-fn applications(all: &[ApplicationOverview], n_shown: usize) -> Vec<String> {
+fn applications(all: &[ApplicationOverview], n_shown: usize, screen: Screen) -> Vec<String> {
     if all.is_empty() {
         return vec!["no applications".to_owned()];
     }
@@ -144,7 +174,7 @@ fn applications(all: &[ApplicationOverview], n_shown: usize) -> Vec<String> {
     let mut rows = vec![["NAMESPACE", "APPLICATION", "RELEASE", "READY", "STATE", "URL"].map(str::to_owned)];
     rows.extend(shown.iter().map(row));
 
-    let mut lines: Vec<String> = table(&rows).lines().map(str::to_owned).collect();
+    let mut lines = width::fitted_table(&rows, if screen.is_terminal { screen.columns } else { usize::MAX });
     if !omitted.is_empty() {
         let n_ready = omitted.iter().filter(|application| application.state == ApplicationHealth::Ready).count();
         lines.push(format!("and {} more ({n_ready} ready); --all lists them", omitted.len()));
@@ -197,19 +227,21 @@ fn title(problem: &StatusProblem) -> String {
     format!("{severity}: {} ({})", place(&problem.object), problem.name)
 }
 
-/// Describes a problem. Its message and its hint may take two rows each.
-fn details(problem: &StatusProblem, columns: usize) -> Vec<String> {
-    let two_rows = columns.saturating_mul(2);
-    let mut lines = vec![shorten(&title(problem), columns), shorten(&format!("  {}", problem.message), two_rows)];
+/// Describes a problem. Its title and its related problems may each take `rows`, and its message and its hint twice
+/// as many.
+fn details(problem: &StatusProblem, screen: Screen, rows: usize) -> Vec<String> {
+    let double = rows.saturating_mul(2);
+    let mut lines = screen.fit(&title(problem), rows);
+    lines.extend(screen.fit(&format!("  {}", problem.message), double));
     if !problem.related.is_empty() {
         let related = problem.related.iter().map(|related| format!("{} ({})", place(&related.object), related.name));
-        lines.push(shorten(&format!("  same cause: {}", related.collect::<Vec<_>>().join(", ")), columns));
+        lines.extend(screen.fit(&format!("  same cause: {}", related.collect::<Vec<_>>().join(", ")), rows));
     }
 
     // A shortened hint could end in half a command.
-    let hint = format!("  hint: {}", problem.cure);
-    if hint.chars().count() <= two_rows {
-        lines.push(hint);
+    let hint = screen.wrap(&format!("  hint: {}", problem.cure), PROBLEM_INDENT);
+    if screen.height(&hint) <= double {
+        lines.extend(hint);
     }
     lines
 }
@@ -254,25 +286,46 @@ mod tests {
     fn any_number_of_applications_and_problems_fits_on_one_screen() {
         for n_applications in 0..30 {
             for n_problems in 0..8 {
-                let screen = Some(Screen::of(None));
-                let lines = render("prod", &overview(n_applications, n_problems), screen, Timestamp::UNIX_EPOCH);
-                let n_rows: usize = lines.iter().map(|line| line.as_bytes().chunks(80).count().max(1)).sum();
-                assert!(n_rows <= 22, "{lines:#?}");
-                assert_eq!(lines.iter().any(|line| line.ends_with("example.org")), n_applications > 0);
+                for screen in [Screen::of(None), Screen::of(Some((80, 24)))] {
+                    let lines =
+                        render("prod", &overview(n_applications, n_problems), screen, false, Timestamp::UNIX_EPOCH);
+                    let n_rows: usize = lines.iter().map(|line| line.as_bytes().chunks(80).count().max(1)).sum();
+                    assert!(n_rows <= 22, "{lines:#?}");
+                    assert_eq!(lines.iter().any(|line| line.ends_with("example.org")), n_applications > 0);
+                }
             }
         }
     }
 
     #[test]
+    fn lines_are_broken_for_a_terminal_but_not_for_a_script() {
+        let mut overview = overview(2, 2);
+        let failover = "any one server may fail; not safe to lose: 1 of 3 nodes; see `copepod plan --lose web-2`";
+        overview.machine_loss = Some(failover.to_owned());
+        let lines =
+            |terminal, shows_all| render("prod", &overview, Screen::of(terminal), shows_all, Timestamp::UNIX_EPOCH);
+
+        for shows_all in [false, true] {
+            let shown = lines(Some((80, 24)), shows_all);
+            assert!(shown.iter().all(|line| line.len() <= 80), "{shown:#?}");
+            assert!(shown.contains(&"           `copepod plan --lose web-2`".to_owned()), "{shown:#?}");
+
+            let piped = lines(None, shows_all);
+            assert!(piped.contains(&format!("Failover:  {failover}")), "{piped:#?}");
+            assert!(piped.iter().any(|line| line.starts_with("shop ") && line.ends_with("example.org")), "{piped:#?}");
+        }
+    }
+
+    #[test]
     fn a_larger_terminal_shows_more() {
-        let screen = Some(Screen::of(Some((200, 60))));
-        let text = render("prod", &overview(40, 0), screen, Timestamp::UNIX_EPOCH).join("\n");
+        let screen = Screen::of(Some((200, 60)));
+        let text = render("prod", &overview(40, 0), screen, false, Timestamp::UNIX_EPOCH).join("\n");
         assert_eq!(text.matches("blog").count(), 40);
     }
 
     #[test]
     fn the_complete_form_omits_nothing() {
-        let text = render("prod", &overview(50, 9), None, Timestamp::UNIX_EPOCH).join("\n");
+        let text = render("prod", &overview(50, 9), Screen::of(None), true, Timestamp::UNIX_EPOCH).join("\n");
         assert_eq!(text.matches("blog").count(), 50);
         assert_eq!(text.matches("long").count(), 9 * 200);
     }
@@ -280,7 +333,9 @@ mod tests {
     #[test]
     fn cordoned_nodes_are_shown_only_if_there_are_some() {
         let mut overview = overview(1, 0);
-        let text = |overview: &StatusOverview| render("prod", overview, None, Timestamp::UNIX_EPOCH).join("\n");
+        let text = |overview: &StatusOverview| {
+            render("prod", overview, Screen::of(None), true, Timestamp::UNIX_EPOCH).join("\n")
+        };
         assert!(!text(&overview).contains("Cordoned"));
 
         overview.cordoned = vec!["n2".to_owned(), "n3".to_owned()];
@@ -290,7 +345,7 @@ mod tests {
     #[test]
     fn an_incomplete_check_is_not_reported_as_healthy() {
         let expected = ["not everything could be checked:", "unknown: the leader is new", "unknown: s2 is silent"];
-        assert_eq!(attention(&overview(1, 0)), expected);
+        assert_eq!(attention(&overview(1, 0), Screen::of(None)), expected);
     }
 
     #[test]
@@ -301,7 +356,7 @@ mod tests {
         overview.problems[0].cure = format!("{}the fix", "long ".repeat(40));
         overview.problems[1].message = format!("{}the cause", "long ".repeat(30));
 
-        let text = render("prod", &overview, Some(Screen::of(None)), Timestamp::UNIX_EPOCH).join("\n");
+        let text = render("prod", &overview, Screen::of(None), false, Timestamp::UNIX_EPOCH).join("\n");
         assert!(["the fix", "the cause", "has the details"].iter().all(|part| text.contains(part)), "{text}");
     }
 }
