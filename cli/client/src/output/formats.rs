@@ -1,6 +1,8 @@
 //! The values of `-o` that print objects: JSON, YAML, and kubectl's JSONPath templates and custom columns.
 
-use copepod_api::{decode, jsonpath::JsonPath};
+use std::io::{self, IsTerminal};
+
+use copepod_api::{decode, json, jsonpath::JsonPath};
 use serde_json::Value;
 
 use crate::output::{self, list};
@@ -54,6 +56,8 @@ impl OutputFormat {
     /// An object, or a `List`, as text.
     pub fn render(&self, value: &Value, with_header: bool) -> String {
         match self {
+            // A file keeps them, because they tell `apply` which fields are the user's.
+            OutputFormat::Yaml if io::stdout().is_terminal() => decode::to_yaml(&without_managed_fields(value.clone())),
             OutputFormat::Yaml => decode::to_yaml(value),
             OutputFormat::Template(parts) => expand(parts, value, value),
             OutputFormat::Columns(columns) => {
@@ -75,6 +79,18 @@ pub fn field_path(text: &str) -> Result<JsonPath, String> {
     let bare = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text);
     let dot = if bare.starts_with(['.', '[', '$']) { "" } else { "." };
     JsonPath::parse_with_descent(&format!("{dot}{bare}")).map_err(|why| format!("invalid path {text:?}: {why}"))
+}
+
+/// Removes `managedFields` from an object, or from the items of a `List`.
+fn without_managed_fields(mut value: Value) -> Value {
+    let objects = match value["kind"] == "List" {
+        true => value.get_mut("items").and_then(Value::as_array_mut).map_or(&mut [][..], Vec::as_mut_slice),
+        false => std::slice::from_mut(&mut value),
+    };
+    for metadata in objects.iter_mut().filter_map(|object| object.get_mut("metadata")) {
+        json::remove(metadata, "managedFields");
+    }
+    value
 }
 
 fn parse_template(mut rest: &str) -> Result<Vec<TemplatePart>, String> {
@@ -168,5 +184,15 @@ mod tests {
         for wrong in ["xml", "jsonpath", "jsonpath={.a", "jsonpath={end}", "jsonpath={.a[}", "custom-columns=A"] {
             assert!(OutputFormat::parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn managed_fields_are_removed_from_objects_and_lists() {
+        let object = json!({"kind": "Pod", "metadata": {"name": "web", "managedFields": [{}]}});
+        let shown = json!({"kind": "Pod", "metadata": {"name": "web"}});
+        let list = |item: &Value| json!({"kind": "List", "items": [item]});
+
+        assert_eq!(without_managed_fields(list(&object)), list(&shown));
+        assert_eq!(without_managed_fields(object), shown);
     }
 }
