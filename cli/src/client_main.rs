@@ -80,9 +80,9 @@ Other flags are passed to `copepod install` on the remote machine.")]
     Install {
         role: InstalledRole,
         #[command(flatten)]
-        offer: LetsEncryptOffer,
-        #[command(flatten)]
         remote: SshArgs,
+        #[command(flatten)]
+        offer: LetsEncryptOffer,
     },
     /// Remove a Linux machine from its cluster over SSH
     #[command(after_help = "Examples:\n  copepod uninstall --ssh admin@203.0.113.11 --dry-run")]

@@ -4,7 +4,7 @@ use std::{ffi::OsString, path::PathBuf};
 
 use clap::{
     ArgMatches, Command,
-    error::{ContextKind, ContextValue},
+    error::{ContextKind, ContextValue, ErrorKind},
 };
 use copepod_client::{error::ErrorContext, verbs::kubectl};
 
@@ -37,7 +37,7 @@ pub fn matches_or_exit(
         std::process::exit(2);
     }
 
-    parsed.unwrap_or_else(|error| with_safe_suggestions(error).exit())
+    parsed.unwrap_or_else(|error| with_compose_tip(with_safe_suggestions(error), &words).exit())
 }
 
 /// Without a schedule, `copepod backup run` writes a file with that name, as it did before it was a subcommand.
@@ -66,15 +66,30 @@ fn with_safe_suggestions(mut error: clap::Error) -> clap::Error {
         let word = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
         let means_restart = word.starts_with("res") && names.last().is_some_and(|best| best == "restart");
         names.retain(|name| means_restart && name == "restart" || SUGGESTED.split(' ').any(|safe| safe == name));
+        // Two letters resemble almost any long name that contains them.
+        names.retain(|name| name.starts_with(&word) || name.len() <= 2 * word.len());
         if !names.is_empty() {
             error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(names));
         }
     }
+    error
+}
 
-    if error.get(ContextKind::InvalidSubcommand).is_some_and(|word| word.to_string() == "pull") {
-        let tip = "to deploy the newest images of a project, run `copepod apply -f . --pull`";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
+/// Adds what to run instead of a command of Docker Compose.
+fn with_compose_tip(mut error: clap::Error, words: &[String]) -> clap::Error {
+    let refused = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg));
+    let tip = match refused.map(ToString::to_string).as_deref() {
+        Some("pull") => "to deploy the newest images of a project, run `copepod apply -f . --pull`",
+        Some("ls") if words.first().is_some_and(|first| first == "ls") => {
+            "to list applications, run `copepod status`; to list services, run `copepod ps`"
+        }
+        Some(_) if words.first().is_some_and(|first| first == "up") && error.kind() == ErrorKind::UnknownArgument => {
+            "`copepod up` starts a local cluster; to deploy a Compose project, run `copepod apply`"
+        }
+        _ => return error,
+    };
+
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }
 
@@ -187,8 +202,18 @@ mod tests {
             }
         }
         assert!(tips(&mut root, "copepod descibe").contains("'describe'"));
+        assert!(!tips(&mut root, "copepod ls").contains("letsencrypt"));
         for (word, expected) in [("restat", true), ("restor", false), ("star", false)] {
             assert_eq!(tips(&mut root, &format!("copepod {word}")).contains("'restart'"), expected, "{word}");
+        }
+    }
+
+    #[test]
+    fn the_commands_of_compose_get_a_tip() {
+        for (line, expected) in [("up -d", "copepod apply"), ("up web", "copepod apply"), ("ls", "copepod ps")] {
+            let words = Vec::from_iter(line.split(' ').map(str::to_owned));
+            let error = Cli::command().try_get_matches_from(format!("copepod {line}").split(' ')).unwrap_err();
+            assert!(with_compose_tip(error, &words).to_string().contains(expected), "{line}");
         }
     }
 

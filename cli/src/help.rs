@@ -6,6 +6,9 @@ use clap::Command;
 
 pub const ABOUT: &str = "A container orchestrator in a single binary, compatible with the Kubernetes API";
 
+/// The commands with which the help opens. Each is also in its group.
+const COMMON: [&str; 10] = ["up", "install", "apply", "status", "ps", "logs", "exec", "why", "rollback", "backup"];
+
 /// The headings of the help and of the command reference, each with its commands.
 pub const GROUPS: [(&str, &[&str]); 9] = [
     (
@@ -48,7 +51,7 @@ pub const GROUPS: [(&str, &[&str]); 9] = [
 pub fn grouped(root: Command) -> Command {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let mut template = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
-    for (heading, names) in GROUPS {
+    for (heading, names) in [("Common commands", &COMMON[..])].into_iter().chain(GROUPS) {
         if !names.iter().any(|name| root.find_subcommand(name).is_some()) {
             continue;
         }
@@ -127,6 +130,28 @@ mod tests {
         for command in subcommands(&root) {
             let line = format!("  {:<14}{}", command.get_name(), about(command));
             assert!(line.len() <= 80 && help.lines().any(|shown| shown == line), "{line}\n{help}");
+        }
+    }
+
+    #[test]
+    fn the_first_screen_has_the_common_commands_and_a_commands_own_flags() {
+        let help = |line: &str| {
+            let root = grouped(Cli::command()).term_width(80);
+            root.try_get_matches_from(line.split(' ')).unwrap_err().to_string()
+        };
+        let first_screen = |line: &str| Vec::from_iter(help(line).lines().take(24)).join("\n");
+
+        for name in COMMON {
+            assert!(first_screen("copepod --help").contains(&format!("\n  {name} ")), "{name}");
+        }
+        for role in ["server", "agent", "both"] {
+            assert!(first_screen(&format!("copepod install {role} --help")).contains("--ssh <"), "{role}");
+        }
+        for command in subcommands(&Cli::command()) {
+            let help = help(&format!("copepod {} --help", command.get_name()));
+            let headings = help.lines().filter(|line| line.ends_with(':') && !line.starts_with(' '));
+            let last = headings.take_while(|line| *line != "Examples:").last();
+            assert_eq!(last, Some("Global options:"), "{help}");
         }
     }
 

@@ -65,14 +65,14 @@ pub enum Install {
 pub struct InstallArgs {
     #[command(subcommand)]
     pub role: Install,
-    /// Skip the preflight checks (see `copepod check`)
-    #[arg(long, global = true)]
-    skip_checks: bool,
-    #[command(flatten)]
-    offer: LetsEncryptOffer,
     // With --ssh, `RemoteInstall` reads the command line instead.
     #[command(flatten)]
     remote: SshArgs,
+    #[command(flatten)]
+    offer: LetsEncryptOffer,
+    /// Skip the preflight checks (see `copepod check`)
+    #[arg(long, global = true)]
+    skip_checks: bool,
 }
 
 /// `matches` is the whole command line, which shows what was set explicitly.

@@ -31,6 +31,7 @@ pub struct AgentDirs {
 }
 
 #[derive(Args)]
+#[command(next_help_heading = "Settings")]
 pub struct AgentRunArgs {
     /// Name of the node. Cannot be changed after the node joins [default: the hostname]
     #[arg(long, env = "COPEPOD_NAME")]

@@ -25,6 +25,7 @@ use crate::os::host;
 const LISTEN: &str = "[::]:6443";
 
 #[derive(Args)]
+#[command(next_help_heading = "Settings")]
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,

@@ -29,27 +29,30 @@ const LOCAL_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How long a server may take to answer if it is to count as ready at once.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Puts the global flags after the flags of a command in its help.
+const HEADING: &str = "Global options";
+
 /// The flags of all commands.
 #[derive(clap::Args, Default)]
 pub struct Global {
     /// Path to the kubeconfig file [default: KUBECONFIG, then the selected local cluster, this machine's server, or
     /// ~/.kube/config]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = HEADING)]
     pub context: Option<String>,
     /// URL of the API server (overrides the kubeconfig)
-    #[arg(long, short, global = true, value_name = "URL")]
+    #[arg(long, short, global = true, value_name = "URL", help_heading = HEADING)]
     pub server: Option<String>,
     /// Bearer token for authentication (overrides the kubeconfig)
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = HEADING)]
     pub token: Option<String>,
     /// Path to the cluster's CA certificate. With --server and --token, no kubeconfig is needed
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     pub certificate_authority: Option<PathBuf>,
     /// Namespace to use [default: the context's namespace, or "default"]
-    #[arg(long, short, global = true)]
+    #[arg(long, short, global = true, help_heading = HEADING)]
     pub namespace: Option<String>,
     /// Finds the data directory of this machine's server, on systems that can run one.
     #[arg(skip)]

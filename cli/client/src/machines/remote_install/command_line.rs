@@ -14,7 +14,6 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(next_help_heading = "Another machine")]
 pub struct SshArgs {
     /// Install on a remote machine using ssh and sudo. An agent, or a server with --join, joins the current context's
     /// cluster without needing an address or token. A new cluster is added to your kubeconfig as a context

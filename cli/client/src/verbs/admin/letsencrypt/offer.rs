@@ -9,7 +9,6 @@ use super::{questions, read_setting};
 use crate::error::{CliError, CliResult};
 
 #[derive(Args, Default)]
-#[command(next_help_heading = "Let's Encrypt")]
 pub struct LetsEncryptOffer {
     /// Enable Let's Encrypt for a new cluster, with this contact address [default: prompt if run in a terminal]
     #[arg(long, global = true, value_name = "EMAIL")]
