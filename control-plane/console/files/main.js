@@ -162,8 +162,8 @@ function askForToken(reason) {
     api.setToken(token.value.trim());
     start();
   };
-  const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig."];
-  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, withCode(reason)), h("label", { for: "token" }, "Token"), token, h("p.dim", "The token in your kubeconfig, or a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
+  const how = [h("code", "copepod console"), " opens this page and logs you in with your kubeconfig. Use it with an administrator's kubeconfig, which has no token."];
+  const form = h("form.login", { onsubmit: submit }, h("img", { src: "icon.svg", alt: "", width: 48, height: 48 }), h("h1", "Copepod"), reason && h("p.bad", { role: "alert" }, withCode(reason)), h("label", { for: "token" }, "Token"), token, h("p.dim", "A user's token, which ", h("code", "copepod login"), " stores in the kubeconfig, or a ServiceAccount token from ", h("code", "kubectl create token NAME"), ". The token is kept until the console's last tab is closed."), h("button.primary", "Log in"), h("p.dim", ...how));
   document.body.replaceChildren(form);
   if (location.protocol === "https:") signInButtons(start).then((buttons) => form.querySelector("label").before(...buttons));
 }
