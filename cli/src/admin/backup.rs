@@ -54,9 +54,9 @@ pub struct Backup {
     /// as app=db or metadata.name=data
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// After a successful backup to a repository, keep the newest N complete backups with the same selector, and delete
-    /// older ones that no other --keep flag retains. The last good copy of each PVC is always kept [default: keep all;
-    /// 1 if another --keep flag is set]
+    /// After a backup to a repository, keep the newest N backups with the same selector and N good copies of each PVC,
+    /// and delete older ones that no other --keep flag retains. The last good copy of a deleted PVC is also kept
+    /// [default: keep all; 1 if another --keep flag is set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[command(flatten)]

@@ -262,8 +262,8 @@ fn the_last_copy_of_a_volume_outlasts_backups_that_lack_it() {
     let (before, [_, whole]) = (present(&cluster), [(); 2].map(|()| cluster.save(&repository).0));
     fs::remove_dir_all(cluster.path("a")).unwrap();
     let [_, last] = [(); 2].map(|()| cluster.save(&repository).0);
-    assert!(repository.prune(&last, BackupRetention::last(1), Timestamp::now()).unwrap().is_skipped);
-    assert_eq!((repository.ids().unwrap().len(), &repository.ids().unwrap()[0]), (5, &state_alone));
+    repository.prune(&last, BackupRetention::last(1), Timestamp::now()).unwrap();
+    assert_eq!(repository.ids().unwrap(), [state_alone, whole.clone(), last]);
     assert_eq!(read(&repository, &whole).unwrap(), before);
 }
 

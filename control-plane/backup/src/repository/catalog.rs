@@ -14,7 +14,7 @@ use copepod_api::{CollectMap, Timestamp};
 use copepod_archive::TreeTotals;
 
 use super::{BackupManifest, BackupRepository, BackupRetention, ClusterLineage, StoredVolume};
-use crate::SavedVolume;
+use crate::{SavedImage, SavedVolume};
 
 /// All backups of a repository.
 #[derive(Default)]
@@ -75,12 +75,11 @@ impl BackupManifest {
         self.volumes.iter().map(|stored| ClaimCopy { backup: self, stored })
     }
 
-    /// Whether its selector matched a claim, and it has a good copy of each that had a volume, and all its images.
-    pub fn is_complete(&self) -> bool {
-        !self.has_idle_selector()
-            && !self.is_damaged()
-            && self.copies().all(|copy| copy.is_good())
-            && self.images().all(|image| image.failure.is_none())
+    fn has_good_copy_of(&self, image: &SavedImage) -> bool {
+        self.images.iter().any(|own| {
+            let is_same = own.image.namespace == image.namespace && own.image.manifest == image.manifest;
+            is_same && own.image.failure.is_none() && !self.has_damage_in(own.packs())
+        })
     }
 
     /// Whether it has images, or the data of other claims than those with these labels.
@@ -182,7 +181,7 @@ impl BackupCatalog {
 
     /// Lists the ids of the backups that a prune after the backup `id` deletes or trims, the oldest first.
     pub fn expired_by(&self, id: &str, retention: BackupRetention) -> Vec<String> {
-        let Some(own) = self.find(id).filter(|own| retention.applies_after(own)) else { return Vec::new() };
+        let Some(own) = self.find(id).filter(|own| !own.has_idle_selector()) else { return Vec::new() };
         let RetentionPlan { mut expired, mut last_copies, .. } = self.retention(own, retention);
 
         last_copies.retain(|id, claims| self.find(id).is_some_and(|backup| backup.has_more_than(claims)));
@@ -255,10 +254,7 @@ impl BackupCatalog {
         let (series, foreign): (Vec<_>, Vec<_>) = self.manifests.iter().filter(is_of_series).partition(is_own);
         let series: Vec<&BackupManifest> = series.into_iter().filter(|other| other.id <= own.id).collect();
         let counted: Vec<&BackupManifest> = series.iter().copied().filter(|backup| !backup.is_trimmed).collect();
-        let kept = match retention.has_tiers() {
-            true => kept_in_tiers(own, &counted, retention),
-            false => kept_by_count(&counted, retention.last),
-        };
+        let kept = kept_backups(own, &counted, retention);
         let mut plan = RetentionPlan { n_foreign: foreign.len(), ..RetentionPlan::default() };
         for older in series.into_iter().filter(|other| other.id != own.id && !kept.contains(other.id.as_str())) {
             match last_copies.remove(older.id.as_str()) {
@@ -271,19 +267,9 @@ impl BackupCatalog {
     }
 }
 
-/// The newest complete backups, and the incomplete ones between them.
-fn kept_by_count<'a>(series: &[&'a BackupManifest], n_kept: usize) -> BTreeSet<&'a str> {
-    let mut n_complete = 0;
-    let kept = series.iter().take_while(|backup| {
-        let has_room = n_complete < n_kept;
-        n_complete += usize::from(backup.is_complete());
-        has_room
-    });
-    kept.map(|backup| &*backup.id).collect()
-}
-
-/// The tiers of the state, and those of the good copies of each claim that `own` was to save.
-fn kept_in_tiers<'a>(
+/// Applies a retention to the state, and separately to the good copies of each claim and image that `own` was to save.
+/// One claim that keeps failing therefore neither loses its copies nor makes all backups pile up.
+fn kept_backups<'a>(
     own: &BackupManifest,
     series: &[&'a BackupManifest],
     retention: BackupRetention,
@@ -295,10 +281,16 @@ fn kept_in_tiers<'a>(
     }
     let of_claims = of_claims.values().flat_map(|backups| retention.select(backups));
 
+    let of_images = own.images().flat_map(|image| {
+        let mut with_image = series.to_vec();
+        with_image.retain(|backup| backup.has_good_copy_of(image));
+        retention.select(&with_image)
+    });
+
     // A damaged state may be repaired, but replaces no intact one.
     let mut intact = series.to_vec();
     intact.retain(|backup| !backup.has_damage_in(backup.state.packs()));
-    of_claims.chain(retention.select(series)).chain(retention.select(&intact)).collect()
+    of_claims.chain(of_images).chain(retention.select(series)).chain(retention.select(&intact)).collect()
 }
 
 /// By the claim's uid, from backups that come newest first: the newest that was saved well, or else the newest with any data.

@@ -27,7 +27,7 @@ const UPLOAD_LIFETIME: SignedDuration = SignedDuration::from_hours(8 * 24);
 pub struct PruneSummary {
     pub n_backups: usize,
     pub n_bytes: u64,
-    /// The run was not complete, so nothing was deleted.
+    /// The selector has matched no claim, which is probably a mistake, so nothing was deleted.
     pub is_skipped: bool,
     /// Another backup is being written, so packs stay until the next time.
     pub is_put_off: bool,
@@ -45,7 +45,7 @@ impl PruneSummary {
         let size = size_for_people(self.n_bytes);
         let freed = match self {
             PruneSummary { is_skipped: true, .. } => {
-                return vec!["no old backup was deleted, because this one is incomplete".to_owned()];
+                return vec!["no old backup was deleted, because the selector matches no PVC".to_owned()];
             }
             PruneSummary { is_put_off: true, .. } => "their data stays until no other backup is running".to_owned(),
             PruneSummary { is_versioned: true, n_bytes: 1.., .. } => {
@@ -79,7 +79,7 @@ impl BackupRepository {
         let catalog = with_all_manifests(self.catalog()?)?;
         // The prune of a later backup may have deleted it already.
         let Some(own) = catalog.find(id) else { return Ok(PruneSummary::default()) };
-        if !retention.applies_after(own) {
+        if own.has_idle_selector() {
             return Ok(PruneSummary { is_skipped: true, ..PruneSummary::default() });
         }
 

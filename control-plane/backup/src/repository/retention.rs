@@ -28,15 +28,6 @@ impl BackupRetention {
         BackupRetention { last, ..BackupRetention::default() }
     }
 
-    pub(super) fn has_tiers(&self) -> bool {
-        self.hourly + self.daily + self.weekly > 0
-    }
-
-    /// Tiers are kept for each claim on its own, so one claim that fails does not make all backups pile up.
-    pub(super) fn applies_after(&self, backup: &BackupManifest) -> bool {
-        if self.has_tiers() { !backup.has_idle_selector() } else { backup.is_complete() }
-    }
-
     /// The ids of those that stay, of backups that come newest first.
     pub(super) fn select<'a>(&self, backups: &[&'a BackupManifest]) -> BTreeSet<&'a str> {
         let mut kept: BTreeSet<&str> = backups.iter().take(self.last).map(|backup| &*backup.id).collect();

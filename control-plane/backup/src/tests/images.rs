@@ -96,7 +96,7 @@ fn an_image_that_a_node_gives_wrongly_fails_alone() {
     for report in [&of_stream, &of_repository] {
         assert!(matches!(&report.problems()[..], [only] if only.starts_with(&format!("{label} was not saved"))));
     }
-    assert!(!repository.manifest(&id).unwrap().is_complete());
+    assert!(repository.manifest(&id).unwrap().images().any(|image| image.failure.is_some()));
     let stream = io::Cursor::new(stream.split_off(STREAM_BEGINNING.len()));
     let stream: Box<dyn BackupReader> = Box::new(BackupStreamReader::new(stream).unwrap());
     for mut backup in [stream, repository.reader(repository.manifest(&id).unwrap())] {
@@ -130,4 +130,20 @@ fn a_corrupt_layer_is_not_reused_through_its_upload_record() {
     let (id, _) = cluster.save(&repository);
     let mut backup = repository.reader(repository.manifest(&id).unwrap());
     assert_eq!(images_of(&mut *backup), [("bad:1".to_owned(), false), ("good:1".to_owned(), true)]);
+}
+
+#[test]
+fn an_image_that_can_no_longer_be_saved_keeps_its_earlier_backup() {
+    let mut cluster = Cluster::new();
+    let file = cluster.push("web:1");
+    cluster.deploy("web:1");
+    let repository = cluster.repository();
+    let (with_image, _) = cluster.save(&repository);
+
+    fs::remove_file(file).unwrap();
+    let (id, report) = repository.save(&cluster, &all(), "", true).unwrap();
+    assert_eq!(report.problems().len(), 1);
+
+    repository.prune(&id, BackupRetention::last(1), Timestamp::now()).unwrap();
+    assert_eq!(repository.ids().unwrap(), [with_image, id]);
 }

@@ -66,7 +66,7 @@ fn has_future_time(schedule: &Value, now: Timestamp) -> bool {
     last.is_some_and(|last| time::is_future(last, now))
 }
 
-/// How many complete backups stay after one that begins now; zero for all. A wrong clock causes two backups out of
+/// How many backups stay after one that begins now; zero for all. A wrong clock causes two backups out of
 /// turn, one when it steps ahead and one when it is corrected. Neither takes the place of an earlier backup.
 pub(super) fn n_kept(schedule: &Value, now: Timestamp) -> usize {
     let keep = spec_of(schedule).map_or(0, |spec| spec.keep as usize);

@@ -62,8 +62,9 @@ fn retention_keeps_the_last_good_copy_of_every_claim_and_names_it() {
         // Emptied, and always empty.
         ("a | a | a_ | a_", 1, "0 2", "1:/a"),
         ("a_ | a_", 1, "0", ""),
-        // Failed runs do not count, and go when enough complete ones are newer.
-        ("a | a | a! | a~ | a", 2, "0", ""),
+        // Each claim keeps as many good copies as there are backups to keep, however long it or another one fails.
+        ("a | a | a! | a~ | a", 2, "0 2", ""),
+        ("a b | a b | a b | a! b | a! b | a! b | a! b", 2, "0 3 4", ""),
         ("=x a | =x a | =x | =x a", 2, "0", ""),
         ("a! | a~ | a | a", 2, "0 1", ""),
         // A copy that is not consistent replaces no good one, and is better than none.
@@ -156,7 +157,6 @@ fn after_many(n_backups: usize, minutes: i64, words: impl Fn(usize) -> &'static 
         // From a Monday at midnight.
         let taken = Timestamp::from_second(4 * 86_400 + n as i64 * minutes * 60).unwrap();
         catalog.manifests.insert(0, BackupManifest { id: format!("{n:06}"), taken, ..manifest(n, words(n)) });
-        assert!(retention.applies_after(&catalog.manifests[0]));
         let expired = catalog.retention(&catalog.manifests[0], retention).expired;
         catalog.manifests.retain(|manifest| !expired.contains(&manifest.id));
     }
