@@ -1,8 +1,9 @@
 //! The definitions of Gateway API, so that Gateways and routes can be applied to a new cluster.
 //!
 //! They are made once. Whoever installs others, by Gateway API's own manifests or a chart, before or after, has those:
-//! ours give way. Ours follow later versions while nobody else has changed them, and stay away once they are deleted. The
-//! ConfigMap `kube-system/gateway-api` says so; if it is deleted, the next leader makes again what is missing.
+//! ours give way. Ours follow later versions while nobody else has changed them, and stay away once they are deleted,
+//! because that is how one makes way for others. The ConfigMap `kube-system/gateway-api` says so; if it is deleted, what
+//! is missing is made again.
 
 mod types;
 

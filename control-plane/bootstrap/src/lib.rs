@@ -16,10 +16,15 @@ mod releases;
 mod users;
 mod volume_operations;
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use copepod_api::{
-    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Revision, Timestamp,
+    Backoff, ClusterLevel, ClusterNetwork, Key, Object, Patch, Request, RequestAction, Resource, Revision, Timestamp,
     TypedResource, User,
     cidr::IpFamily,
     ingress::{GATEWAY_CLASS, GATEWAY_CONTROLLER},
@@ -33,7 +38,7 @@ use copepod_api::{
     },
     node::LEASES_NAMESPACE,
     persistent_volumes,
-    resource::{NAMESPACES, SECRETS, SERVICES},
+    resource::{INGRESS_CLASSES, NAMESPACES, SECRETS, SERVICES, STORAGE_CLASSES},
     service_cidrs::{DEFAULT_SERVICE_CIDR, IPV6_POD_CIDR},
 };
 use copepod_controllers::services::certificates::{AUTHORITY_NAMESPACE, AUTHORITY_SECRET};
@@ -51,6 +56,9 @@ const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", 
 
 /// The pause after a refusal: something else is under way, such as a change of leader.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// How long a deleted object stays away. Deleting and creating it is the only way to change an immutable field.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(5);
 
 /// Between attempts at an upgrade that an admission webhook or policy rejects.
 const UPGRADE_RETRY: Backoff = Backoff::new(RETRY, Duration::from_secs(300));
@@ -83,30 +91,53 @@ pub fn run(
                 }
             }
         };
-        let keep_dns_service = async {
-            loop {
-                let from = store.view().revision();
-                upgrade(&*store, &user, "the Service kube-dns", dns_service::missing).await;
-                written(&*store, from, &[dns_service::key()]).await;
-            }
-        };
         // Each in a transaction of its own: a policy that rejects one of them must stop nothing else.
         tokio::join!(
             follow_servers,
-            keep_dns_service,
-            upgrade(&*store, &user, "the cluster's name", name_requests),
+            keep(&*store, &user, "the built-in objects", |view, user| built_in(view, user, &network, Timestamp::now())),
+            keep(&*store, &user, "the Service kube-dns", dns_service::missing),
+            keep(&*store, &user, "the cluster's name", name_requests),
+            keep(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
             upgrade(&*store, &user, "Copepod's CRDs", crds::outdated),
-            upgrade(&*store, &user, "the Gateway API CRDs", gateway_api::missing),
             upgrade(&*store, &user, "the default FlowSchemas", flow_schemas::outdated),
         );
     })
 }
 
+/// Creates or upgrades some objects, and then creates again each one that is deleted. That changes no other object.
+async fn keep(store: &dyn ClusterStore, user: &User, what: &str, requests: impl Fn(&View, &User) -> Vec<Request>) {
+    upgrade(store, user, what, &requests).await;
+
+    let keys = Vec::from_iter(requests(&View::default(), user).iter().map(|request| request.target.key()));
+    loop {
+        let view = store.view();
+        let from = view.revision();
+        let deleted = Vec::from_iter(keys.iter().filter(|key| view.object(key).is_none()));
+        drop(view);
+
+        if !deleted.is_empty() {
+            tokio::time::sleep(REPLACEMENT_TIME).await;
+            upgrade(store, user, what, |view, user| recreating(view, &deleted, requests(view, user))).await;
+        }
+        written(store, from, &keys).await;
+    }
+}
+
+/// Returns the requests for those deleted objects that nobody has replaced.
+fn recreating(view: &View, deleted: &[&Key], mut requests: Vec<Request>) -> Vec<Request> {
+    requests.retain(|request| {
+        let key = request.target.key();
+        deleted.contains(&&key) && view.object(&key).is_none()
+    });
+    requests
+}
+
 /// Returns a moment after somebody has written to one of the objects.
 async fn written(store: &dyn ClusterStore, from: Revision, keys: &[Key]) {
-    let changes = keys.iter().map(|key| {
-        let is_it = move |event: &WatchEvent| event.object.key == *key;
-        let mut events = store.watch(Some(key.resource.clone()), from);
+    let resources = BTreeSet::from_iter(keys.iter().map(|key| &key.resource));
+    let changes = resources.into_iter().map(|resource| {
+        let is_it = move |event: &WatchEvent| keys.contains(&event.object.key);
+        let mut events = store.watch(Some(resource.clone()), from);
         Box::pin(async move { while events.next().await.is_ok_and(|events| !events.iter().any(is_it)) {} })
     });
     futures::future::select_all(changes).await;
@@ -175,20 +206,7 @@ fn missing(
     network: &ClusterNetwork,
     now: Timestamp,
 ) -> Vec<Request> {
-    let mut requests = Vec::new();
-    for name in INITIAL_NAMESPACES {
-        if view.object(&Key::new(NAMESPACES, "", name)).is_none() {
-            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-            requests.push(Request::of::<Namespace>(user, "", name, "", RequestAction::Create { object: namespace }));
-        }
-    }
-    // Only a new cluster lacks this namespace. Others stay at their level until an upgrade is finalized.
-    if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
-        requests.push(copepod_binaries::running_build().newest_level.create());
-    }
-    // Before the first Service, because the range of its address is read from these.
-    requests.extend(network_config_map(view, user, network));
-    requests.extend(service_range(view, user, network, now));
+    let mut requests = built_in(view, user, network, now);
     let port = servers.first_key_value().map_or(6443, |((_, port), _)| *port);
     if view.object(&Key::new(SERVICES, "default", "kubernetes")).is_none() {
         let service = json!({
@@ -206,6 +224,26 @@ fn missing(
             RequestAction::Create { object: service },
         ));
     }
+    requests.extend(api_endpoints::requests(view, user, servers, port, IpFamily::of(network.api_address())));
+    requests
+}
+
+/// Returns the requests for the essential objects that do not depend on the servers.
+fn built_in(view: &View, user: &User, network: &ClusterNetwork, now: Timestamp) -> Vec<Request> {
+    let mut requests = Vec::new();
+    for name in INITIAL_NAMESPACES {
+        if view.object(&Key::new(NAMESPACES, "", name)).is_none() {
+            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+            requests.push(Request::of::<Namespace>(user, "", name, "", RequestAction::Create { object: namespace }));
+        }
+    }
+    // Only a new cluster lacks this namespace. Others stay at their level until an upgrade is finalized.
+    if view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_none() {
+        requests.push(copepod_binaries::running_build().newest_level.create());
+    }
+    // Before the first Service, because the range of its address is read from these.
+    requests.extend(network_config_map(view, user, network));
+    requests.extend(service_range(view, user, network, now));
     requests.extend(cluster_roles::missing(view, user));
     requests.extend(flow_schemas::missing(view, user));
     requests.extend(priority_classes(view, user));
@@ -215,7 +253,6 @@ fn missing(
     requests.extend(account_keys(view, user));
     requests.extend(front_proxy(view, user, now));
     requests.extend(application_authority(view, user, now));
-    requests.extend(api_endpoints::requests(view, user, servers, port, IpFamily::of(network.api_address())));
     requests
 }
 
@@ -277,12 +314,14 @@ fn priority_classes(view: &View, user: &User) -> impl Iterator<Item = Request> {
 /// The default StorageClass: its volumes are directories of nodes.
 fn storage_class(view: &View, user: &User) -> Option<Request> {
     const NAME: &str = "local";
+    const STORAGE_MARKS: [&str; 2] =
+        ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
     if view.get::<StorageClass>("", NAME).is_some() {
         return None;
     }
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
-        "metadata": {"name": NAME, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {"name": NAME, "annotations": default_mark(view, &STORAGE_CLASSES, &STORAGE_MARKS)},
         "provisioner": persistent_volumes::LOCAL_PROVISIONER, "volumeBindingMode": "WaitForFirstConsumer", "reclaimPolicy": "Delete",
         "allowVolumeExpansion": true,
     });
@@ -296,10 +335,16 @@ fn ingress_class(view: &View, user: &User) -> Option<Request> {
     }
     let class = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
-        "metadata": {"name": GATEWAY_CLASS, "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {"name": GATEWAY_CLASS, "annotations": default_mark(view, &INGRESS_CLASSES, &["ingressclass.kubernetes.io/is-default-class"])},
         "spec": {"controller": GATEWAY_CONTROLLER},
     });
     Some(Request::of::<IngressClass>(user, "", GATEWAY_CLASS, "", RequestAction::Create { object: class }))
+}
+
+/// Returns the annotations that make a class the default, unless another class is. The newer of two would count.
+fn default_mark(view: &View, classes: &Resource, marks: &[&str]) -> Value {
+    let is_default = |class: &Arc<Object>| marks.iter().any(|mark| class.meta.annotations.get(mark) == Some("true"));
+    json!({marks[0]: (!view.objects(classes, None).any(is_default)).to_string()})
 }
 
 /// The keys that tokens of service accounts are signed with.
@@ -336,4 +381,42 @@ fn application_authority(view: &View, user: &User, now: Timestamp) -> Option<Req
         .ok()?;
     let action = RequestAction::Create { object: secret };
     Some(Request::of::<Secret>(user, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, "", action))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{DeleteOptions, k8s_openapi::api::rbac::v1::ClusterRole};
+    use copepod_registry::{TxnEnv, transact};
+
+    use super::*;
+
+    #[test]
+    fn a_deleted_object_returns_without_undoing_what_a_user_has_chosen() {
+        let user = User::system("system:bootstrap");
+        let wanted = |view: &View| built_in(view, &user, &View::default().network(), Timestamp::UNIX_EPOCH);
+        let after = |view: &View, requests: &[Request]| {
+            transact(view, requests, &mut TxnEnv { now: Timestamp::UNIX_EPOCH, dice: &mut || 7 }).unwrap().view
+        };
+        let own_class = |name: &str| {
+            let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+            let object =
+                json!({"metadata": {"name": name, "annotations": annotations}, "provisioner": "example.org/disk"});
+            Request::of::<StorageClass>(&user, "", name, "", RequestAction::Create { object })
+        };
+
+        let view = after(&View::default(), &wanted(&View::default()));
+        let edit = Request::merge::<ClusterRole>(&user, "", "system:discovery", json!({"rules": []}));
+        let delete = Request::delete::<StorageClass>(&user, "", "local", DeleteOptions::default());
+        let view = after(&view, &[edit, delete, own_class("fast")]);
+        let local = Key::new(STORAGE_CLASSES, "", "local");
+
+        let requests = recreating(&view, &[&local], wanted(&view));
+        assert_eq!(requests.len(), 1);
+        let restored = after(&view, &requests);
+        let annotations = &restored.object(&local).unwrap().meta.annotations;
+        assert_eq!(annotations.get("storageclass.kubernetes.io/is-default-class"), Some("false"));
+
+        let replaced = after(&view, &[own_class("local")]);
+        assert_eq!(recreating(&replaced, &[&local], wanted(&replaced)), []);
+    }
 }
