@@ -236,9 +236,19 @@ impl<'a> Assembly<'a> {
     }
 
     fn router(&self, services: &LeaderContext) -> ServerRoutes {
-        let by_certificate = self.machine_routes(services).merge(self.admin_routes(services));
-        let by_certificate = copepod_apiserver::deny_revoked_certificates(by_certificate, self.store.clone());
-        copepod_apiserver::audited(self.api_routes(services).merge(by_certificate), self.opened.audit.log.clone())
+        let of_machines =
+            copepod_apiserver::deny_revoked_certificates(self.machine_routes(services), self.store.clone());
+        copepod_apiserver::audited(self.api_routes(services).merge(of_machines), self.opened.audit.log.clone())
+    }
+
+    fn key_management(&self) -> Arc<KeyManagement> {
+        Arc::new(KeyManagement {
+            name: self.config.member.name.clone(),
+            encryption: self.encryption.clone(),
+            start_check: self.start_check.clone(),
+            authority: self.opened.authority.clone(),
+            servers: self.forwarder.clone(),
+        })
     }
 
     /// For agents and other servers.
@@ -251,6 +261,7 @@ impl<'a> Assembly<'a> {
         };
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
             .merge(self.lease_readers(services).router())
+            .merge(key_management::order_router(self.key_management()))
             .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
             .merge(services.alerts.observations.clone().router())
@@ -258,23 +269,15 @@ impl<'a> Assembly<'a> {
             .merge(copepod_upgrader::router(services.upgrades.clone()))
     }
 
-    /// For administrators with a client certificate.
+    /// For administrators. The API server authorizes their requests.
     fn admin_routes(&self, services: &LeaderContext) -> Router {
-        let keys = KeyManagement {
-            name: self.config.member.name.clone(),
-            encryption: self.encryption.clone(),
-            start_check: self.start_check.clone(),
-            authority: self.opened.authority.clone(),
-            servers: self.forwarder.clone(),
-        };
         let ServerParts { replica, authority, .. } = &self.opened;
-        let routes = copepod_membership::admin_api::router(replica.clone(), authority.clone(), self.relays.clone())
-            .merge(key_management::router(keys))
+        copepod_membership::admin_api::router(replica.clone(), authority.clone(), self.relays.clone())
+            .merge(key_management::router(self.key_management()))
             .merge(copepod_storage::admin_api::router(services.backups.clone()))
             .merge(plan::router(self.store.clone()))
             .merge(machine_report::router())
-            .merge(log_level::router());
-        copepod_apiserver::audit_token_users(routes, self.store.clone(), self.oidc.clone())
+            .merge(log_level::router())
     }
 
     /// The Kubernetes API, and what every user may ask beside it.
@@ -308,6 +311,7 @@ impl<'a> Assembly<'a> {
                 services.volumes.clone(),
             ))),
             volume_commands: Some(volume_api::router(services.volumes.clone())),
+            admin_routes: Some(self.admin_routes(services)),
         };
         copepod_apiserver::router(self.store.clone(), self.tunnels.clone(), config)
     }

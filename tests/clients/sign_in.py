@@ -266,7 +266,7 @@ def check_end_date_and_impersonation() -> None:
     Path("nobody").write_text(json.dumps(config))
     assert outcome("nobody", "get", "services").endswith("exit 0")
     assert "Forbidden" in outcome("nobody", "create", "namespace", "mine")
-    assert "as another user" in outcome("nobody", "encryption", "rotate")
+    assert "needs the role cluster-admin" in outcome("nobody", "encryption", "rotate")
 
 
 def main(stack: contextlib.ExitStack) -> None:

@@ -23,6 +23,18 @@ pub struct RequestAttributes<'a> {
 }
 
 impl<'a> AccessRequest<'a> {
+    /// What makes a user an administrator. Only a cluster role binding allows it, and only with a rule that has a
+    /// wildcard for its verbs, groups and resources, as `cluster-admin` does.
+    pub const EVERYTHING: AccessRequest<'static> = AccessRequest::Object(RequestAttributes {
+        verb: "*",
+        group: "*",
+        resource: "*",
+        subresource: "",
+        namespace: "",
+        name: "",
+        selected_node: "",
+    });
+
     pub fn verb(&self) -> &'a str {
         match self {
             AccessRequest::Object(attributes) => attributes.verb,

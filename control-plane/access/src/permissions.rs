@@ -54,17 +54,16 @@ pub fn required_verb(method: &str, endpoint: EndpointKind) -> Option<&'static st
     VERBS.iter().find(|(own, of, _)| *own == method && *of == endpoint).map(|(_, _, verb)| *verb)
 }
 
-/// Who may call a gRPC method or another endpoint outside the Kubernetes API.
+/// Who may call a gRPC method or another endpoint for machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcCaller {
     /// A machine with a join token, which the method checks itself.
     Joining,
     Node,
     Server,
-    Administrator,
 }
 
-/// By path. An entry that ends with a slash matches all paths below it.
+/// By path.
 const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod.nodes.v1.Nodes/Join", RpcCaller::Joining),
     ("/copepod.nodes.v1.Nodes/Renew", RpcCaller::Node),
@@ -84,14 +83,13 @@ const CALLS: &[(&str, RpcCaller)] = &[
     ("/copepod/v1/observations", RpcCaller::Server),
     ("/copepod/v1/panics", RpcCaller::Server),
     ("/copepod/v1/server-disk", RpcCaller::Server),
+    ("/copepod/v1/server-flags", RpcCaller::Server),
     ("/copepod/v1/usage-sample", RpcCaller::Server),
-    ("/copepod/v1/", RpcCaller::Administrator),
 ];
 
 /// Who may call this path; `None` if it is not in the table, and then nobody may.
 pub fn required_caller(path: &str) -> Option<RpcCaller> {
-    let is_of = |own: &str| path == own || own.ends_with('/') && path.starts_with(own);
-    CALLS.iter().find(|(own, _)| is_of(own)).map(|(_, caller)| *caller)
+    CALLS.iter().find(|(own, _)| *own == path).map(|(_, caller)| *caller)
 }
 
 /// Something that an operation may do besides what its path says.

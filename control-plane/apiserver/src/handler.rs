@@ -23,7 +23,7 @@ use http::{HeaderValue, Method, header::CACHE_CONTROL};
 use tracing::{Instrument, Span};
 
 use crate::{
-    audit, audit_query,
+    admin_routes, audit, audit_query,
     auth::{
         authorization::{self, Authorizer},
         tokens,
@@ -69,7 +69,8 @@ pub fn routes(front: ApiFrontend) -> ServerRoutes {
 
 pub fn router(front: Arc<ApiFrontend>) -> Router {
     let console = front.config.console;
-    let api = Router::new().route("/", any(handle)).route("/{*path}", any(handle)).with_state(front);
+    let api = Router::new().route("/", any(handle)).route("/{*path}", any(handle)).with_state(front.clone());
+    let api = api.merge(admin_routes::router(&front));
     let Some(console) = console else { return api };
     // The files are for everybody: neither authentication nor flow control has to look at these requests.
     let answer = move |request: Request| async move {

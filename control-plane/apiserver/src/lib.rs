@@ -4,6 +4,7 @@
 //! which verbs exist, how tables look and which fields selectors may name. Reads are written from stored bytes without
 //! decoding them. A write becomes one `Request` to the cluster store; a follower forwards it to the leader.
 
+mod admin_routes;
 mod audit;
 mod audit_query;
 mod auth;
@@ -51,7 +52,6 @@ use http::{HeaderMap, Method};
 
 pub use audit::{AuditNotes, audited};
 pub use audit_query::AuditSource;
-pub use auth::authentication::audit_token_users;
 pub use auth::browsers::check_origin;
 pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
@@ -112,6 +112,8 @@ pub struct ApiServerConfig {
     pub volume_backups: Option<Arc<dyn VolumeBackupEndpoint>>,
     /// The handlers of the volume commands. They get authorized requests with a `VolumeCaller`, on the leader.
     pub volume_commands: Option<axum::Router>,
+    /// Further routes. They get only the requests of administrators, on the server that has received them.
+    pub admin_routes: Option<axum::Router>,
 }
 
 /// How a client on this machine connects to this server.

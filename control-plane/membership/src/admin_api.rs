@@ -9,11 +9,9 @@ use std::sync::Arc;
 use axum::{
     Router,
     extract::State,
-    middleware,
     routing::{get, post},
 };
 use copepod_replica::Replica;
-use copepod_rpc::caller_authorization::authorize_caller;
 use tokio_util::task::TaskTracker;
 
 use crate::live_authority::LiveAuthority;
@@ -37,6 +35,5 @@ pub fn router(replica: Replica, authority: Arc<LiveAuthority>, relays: TaskTrack
         .route("/copepod/v1/servers/{name}/remove", post(servers::remove))
         .route("/copepod/v1/servers/{name}/transfer", post(servers::transfer))
         .route("/copepod/v1/tokens/seal", post(tokens::seal))
-        .route_layer(middleware::from_fn(authorize_caller))
         .with_state(Arc::new(MembersApi { name, replica, authority, relays }))
 }

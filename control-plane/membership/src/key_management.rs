@@ -60,15 +60,20 @@ pub struct KeyManagement {
 
 type Context = State<Arc<KeyManagement>>;
 
-pub fn router(keys: KeyManagement) -> Router {
+/// Returns the route at which this server takes the orders of the others.
+pub fn order_router(keys: Arc<KeyManagement>) -> Router {
+    let authorize = middleware::from_fn(caller_authorization::authorize_caller);
+    Router::new().route(ORDER_PATH, post(take_order)).route_layer(authorize).with_state(keys)
+}
+
+/// Returns the routes for administrators.
+pub fn router(keys: Arc<KeyManagement>) -> Router {
     Router::new()
-        .route(ORDER_PATH, post(take_order))
         .route("/copepod/v1/encryption", get(encryption_status))
         .route("/copepod/v1/encryption/rotate", post(rotate_data_keys))
         .route("/copepod/v1/ca", get(authority_status))
         .route("/copepod/v1/ca/rotate", post(rotate_authority))
-        .route_layer(middleware::from_fn(caller_authorization::authorize_caller))
-        .with_state(Arc::new(keys))
+        .with_state(keys)
 }
 
 fn respond(answer: StatusResult<serde_json::Value>) -> Response {

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use axum::{Router, extract::Query, middleware, response::Response, routing::post};
+use axum::{Router, extract::Query, response::Response, routing::post};
 use copepod_api::Status;
 use copepod_base::log_level::LogLevelChange;
-use copepod_rpc::{answer, caller_authorization::authorize_caller, refusal};
+use copepod_rpc::{answer, refusal};
 use serde_json::json;
 
 pub fn router() -> Router {
-    Router::new().route("/copepod/v1/log-level", post(change)).route_layer(middleware::from_fn(authorize_caller))
+    Router::new().route("/copepod/v1/log-level", post(change))
 }
 
 async fn change(Query(query): Query<BTreeMap<String, String>>) -> Response {

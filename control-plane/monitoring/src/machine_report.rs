@@ -1,13 +1,13 @@
 //! The route at which `copepod report` gets this server's part.
 
-use axum::{Router, middleware, response::Response, routing::get};
+use axum::{Router, response::Response, routing::get};
 use copepod_api::Status;
 use copepod_base::machine_report;
-use copepod_rpc::{answer, caller_authorization::authorize_caller, refusal};
+use copepod_rpc::{answer, refusal};
 use serde_json::json;
 
 pub fn router() -> Router {
-    Router::new().route("/copepod/v1/report", get(report)).route_layer(middleware::from_fn(authorize_caller))
+    Router::new().route("/copepod/v1/report", get(report))
 }
 
 async fn report() -> Response {

@@ -1,10 +1,10 @@
-//! Authorizes the calls beside the Kubernetes API. A call without a row in the table of `copepod_access::permissions`
+//! Authorizes the calls of nodes and servers. A call without a row in the table of `copepod_access::permissions`
 //! is refused for everybody.
 
 use axum::{extract::Request, middleware::Next, response::Response};
 use copepod_access::permissions::{self, RpcCaller};
 use copepod_api::{Status, User};
-use copepod_identity::{MASTERS_GROUP, NODES_GROUP, SERVERS_GROUP};
+use copepod_identity::{NODES_GROUP, SERVERS_GROUP};
 use http::header::CONTENT_TYPE;
 
 use crate::responses;
@@ -39,10 +39,6 @@ fn refusal(caller: Option<RpcCaller>, user: Option<&User>) -> Option<String> {
             (is_in(NODES_GROUP), "a node certificate is required; join with a token to get one".to_owned())
         }
         Some(RpcCaller::Server) => (is_in(SERVERS_GROUP), "only servers of this cluster may call this".to_owned()),
-        Some(RpcCaller::Administrator) => (
-            is_in(MASTERS_GROUP),
-            format!("this requires a client certificate in the group {MASTERS_GROUP}; use a server's admin.kubeconfig"),
-        ),
         None => (false, "this call is not permitted".to_owned()),
     };
     (!may).then_some(why)
@@ -50,6 +46,8 @@ fn refusal(caller: Option<RpcCaller>, user: Option<&User>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use copepod_identity::MASTERS_GROUP;
+
     use super::*;
 
     const SERVICES: &[&str] =
@@ -104,7 +102,6 @@ mod tests {
                 assert_eq!(who(&path), [own], "{path}");
             }
         }
-        assert_eq!(who("/copepod/v1/backup"), [MASTERS_GROUP]);
-        assert!(who("/copepod/v2/backup").is_empty());
+        assert!(who("/copepod/v1/unknown").is_empty());
     }
 }

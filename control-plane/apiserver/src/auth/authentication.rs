@@ -6,11 +6,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Router,
-    extract::Request,
-    middleware::{self, Next},
-};
+use axum::extract::Request;
 use copepod_api::{Status, StatusResult, Timestamp, User};
 use copepod_identity::{MASTERS_GROUP, SERVERS_GROUP};
 use copepod_store::{ClusterStore, View};
@@ -19,10 +15,8 @@ use http::{HeaderMap, header::AUTHORIZATION};
 use crate::{
     auth::{
         authorization::Authorizer,
-        browsers, impersonation,
-        oidc::OidcIssuers,
-        revocations,
-        tokens::{self, AccountKeysCache, TokenKeys},
+        browsers, impersonation, revocations,
+        tokens::{self, TokenKeys},
     },
     connections::unauthenticated::UnauthenticatedRequest,
     requests::users::{ANONYMOUS, anonymous, is_identity_header, read_user_headers},
@@ -139,25 +133,6 @@ impl PresentedCredentials {
         };
         acting_user(authorizer, store.progress().is_isolated(), caller, &self.headers)
     }
-}
-
-/// For routes that only accept client certificates: tells the audit log whose token they refuse.
-pub fn audit_token_users(routes: Router, store: Arc<dyn ClusterStore>, oidc: Arc<OidcIssuers>) -> Router {
-    let accounts = Arc::new(AccountKeysCache::default());
-    routes.route_layer(middleware::from_fn(move |request: Request, next: Next| {
-        let (store, oidc, accounts) = (store.clone(), oidc.clone(), accounts.clone());
-        let is_anonymous = request.extensions().get::<User>().is_none_or(|user| &*user.name == ANONYMOUS);
-        let token = bearer(request.headers()).filter(|_| is_anonymous).map(str::to_owned);
-        async move {
-            if let Some(token) = token {
-                let keys = TokenKeys { accounts: &accounts, oidc: &oidc };
-                if let Ok(user) = Box::pin(tokens::authenticate(&*store, keys, &token)).await {
-                    crate::audit::note_user(&user);
-                }
-            }
-            next.run(request).await
-        }
-    }))
 }
 
 /// The token that a request bears.

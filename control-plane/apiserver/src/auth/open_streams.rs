@@ -110,7 +110,7 @@ fn is_session_of_former_node(view: &View, user: &User, request: &Request) -> boo
         )
 }
 
-/// Refuses revoked certificates on routes that take the user from the connection (gRPC, the admin API), and closes a
+/// Refuses revoked certificates on routes that take the user from the connection (those for machines), and closes a
 /// connection that has used them when its certificate is revoked.
 pub fn deny_revoked_certificates(routes: Router, store: Arc<dyn ClusterStore>) -> Router {
     let connections = OpenStreams::start(store, vec![REVOCATIONS]);

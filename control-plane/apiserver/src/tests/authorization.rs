@@ -281,3 +281,32 @@ async fn a_node_changes_what_is_its_own() {
     assert_eq!(node.post(&leases("kube-node-lease"), &object("n2")).await.code, 403);
     assert_eq!(node.post(&leases("default"), &object("n1")).await.code, 403);
 }
+
+#[tokio::test]
+async fn only_the_right_to_everything_everywhere_opens_the_admin_routes() {
+    const BACKUP: &str = "/copepod/v1/backup";
+    let (server, admin, ada) = three().await;
+    let everything = json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]});
+    let as_ada = async || admin.send(Method::GET, BACKUP, &[("impersonate-user", "ada")], "").await.code;
+    assert_eq!(admin.get(BACKUP).await.text, "state");
+    assert_eq!(server.client(As::Node).get(BACKUP).await.code, 403);
+    assert_ne!(server.client(As::Nobody).get(BACKUP).await.code, 200);
+
+    give_ada(&admin, json!([everything])).await;
+    let nearly_everything = json!([
+        {"apiGroups": ["*"], "resources": ["*"], "verbs": ["get", "list", "create"]},
+        {"apiGroups": ["", "copepod.io"], "resources": ["*"], "verbs": ["*"]},
+        {"apiGroups": ["*"], "resources": ["*"], "resourceNames": ["one"], "verbs": ["*"]},
+        {"nonResourceURLs": ["*"], "verbs": ["*"]},
+    ]);
+    give_ada_everywhere(&admin, nearly_everything).await;
+    assert!(ada.get(BACKUP).await.refusal().contains("needs the role cluster-admin in all namespaces"));
+    assert_eq!(as_ada().await, 403);
+
+    for (rules, code) in [(json!([everything]), 200), (json!([]), 403)] {
+        let (path, patch) = (format!("{RBAC}/clusterroles/own"), json!({"rules": rules}).to_string());
+        let merge = [("content-type", "application/merge-patch+json")];
+        assert_eq!(admin.send(Method::PATCH, &path, &merge, &patch).await.code, 200);
+        assert_eq!([ada.get(BACKUP).await.code, as_ada().await], [code; 2]);
+    }
+}

@@ -81,6 +81,7 @@ impl TestApiServer {
             certificates: None,
             volume_backups: None,
             volume_commands: None,
+            admin_routes: Some(axum::Router::new().route("/copepod/v1/backup", axum::routing::get(async || "state"))),
             self_connection: None,
             audit: None,
             history: Some(crate::HistorySource {

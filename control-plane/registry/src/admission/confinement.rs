@@ -3,6 +3,7 @@
 //! The Pod Security Standards protect only the node. They allow a system priority, which preempts the pods of other
 //! teams, and `externalIPs`, which intercept what the cluster sends to those addresses.
 
+use copepod_access::{AccessRequest, RbacIndex};
 use copepod_api::{
     StatusResult,
     resource::{NAMESPACES, PODS, SERVICES},
@@ -33,7 +34,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     let violation = if write.is_new(&PODS) {
         priority_violation(object)
     } else if write.is_of(&SERVICES) {
-        address_violation(write, object)
+        address_violation(txn, write, object)
     } else {
         template.and_then(priority_violation)
     };
@@ -62,13 +63,13 @@ fn priority_violation(pod: &Value) -> Option<String> {
 }
 
 /// Reports an added address. A Service keeps the addresses that it has, so its team can still update it.
-fn address_violation(write: &ObjectWrite<'_>, service: &Value) -> Option<String> {
-    if write.request.user.is_in("system:masters") {
+fn address_violation(txn: &WriteTxn<'_>, write: &ObjectWrite<'_>, service: &Value) -> Option<String> {
+    let existing = write.old.map(|old| list_at(old, "spec.externalIPs")).unwrap_or_default();
+    let added = list_at(service, "spec.externalIPs").iter().find(|address| !existing.contains(address))?;
+    if RbacIndex::of(&txn.view).allows(&write.request.user, &AccessRequest::EVERYTHING) {
         return None;
     }
 
-    let existing = write.old.map(|old| list_at(old, "spec.externalIPs")).unwrap_or_default();
-    let added = list_at(service, "spec.externalIPs").iter().find(|address| !existing.contains(address))?;
     Some(format!("{CONFINED} cannot claim {added} in spec.externalIPs; use a Service of the type LoadBalancer"))
 }
 

@@ -246,7 +246,7 @@ fn is_copied_and_pruned(cluster: &LabCluster, repository: &str) {
     assert!(!cluster.ok(&["backup", "list", repository]).contains("new/copy"));
 }
 
-/// The role `cluster-admin` is enough for volumes, but not for the state, which has the CA's key.
+/// The role `cluster-admin` is enough for volumes and for the state, but not if it is bound in one namespace.
 fn is_for_administrators(cluster: &LabCluster, repository: &str) {
     let kubeconfig = cluster.directory().join("account.kubeconfig");
     let mut settings: Value = serde_json::from_str(&cluster.kubectl("config view --raw -o json")).expect("JSON");
@@ -256,15 +256,19 @@ fn is_for_administrators(cluster: &LabCluster, repository: &str) {
     let restore =
         [&["restore", repository, "--volumes", "all", "--overwrite", "--in-use", "--check"][..], &account].concat();
 
-    assert!(cluster.fails(&restore).contains("needs the role cluster-admin"));
+    cluster.kubectl("create rolebinding own --clusterrole=cluster-admin --serviceaccount=default:default");
+    let other = format!("{}/by-account/", cluster.directory().display());
+    let back_up = [&["backup", &other, "--volumes", "all"][..], &account].concat();
+    let schedule = [&["backup", "schedule", "own", &other][..], &account].concat();
+    for words in [&restore, &back_up, &schedule] {
+        assert!(cluster.fails(words).contains("needs the role cluster-admin"), "{words:?}");
+    }
     let direct = cluster.try_kubectl(&[&["get", "--raw", "/copepod/v1/volume"][..], &account].concat());
     assert!(text(&direct).contains("Forbidden"), "{}", text(&direct));
 
     cluster.kubectl("create clusterrolebinding all --clusterrole=cluster-admin --serviceaccount=default:default");
     assert!(cluster.ok(&restore).contains("would be restored on node"));
     assert!(cluster.ok(&[&["volume", "move", "data-db-0", "--dry-run"][..], &account].concat()).contains("would move"));
-    for words in [["backup", repository, "--volumes", "all"], ["backup", "schedule", "own", repository]] {
-        let refusal = cluster.fails(&[&words[..], &account].concat());
-        assert!(refusal.contains("requires a client certificate in the group"), "{refusal}");
-    }
+    cluster.ok(&back_up);
+    cluster.ok(&[&["server", "list"][..], &account].concat());
 }

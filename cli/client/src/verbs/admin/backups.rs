@@ -75,7 +75,7 @@ pub fn selector(text: Option<&str>, namespace: Option<&str>) -> CliResult<Option
 
 pub fn for_administrators(refusal: Status) -> CliError {
     CliError::from(refusal).hint(
-        "this command needs an admin.kubeconfig; no role is enough. With a role, use `copepod backup list` and \
-         `copepod volume restore` for scheduled backups",
+        "this command needs the role cluster-admin in all namespaces, or an admin.kubeconfig if a server is older than \
+         0.5.0. With another role, use `copepod backup list` and `copepod volume restore` for scheduled backups",
     )
 }
