@@ -15,7 +15,6 @@ use copepod_base::{
     task::{self, EssentialTask},
 };
 use copepod_binaries::BinaryStore;
-use copepod_bootstrap::ClusterNaming;
 use copepod_certificates::commands::CertificateCommands;
 use copepod_loops::{
     plan,
@@ -49,7 +48,7 @@ use copepod_storage::{
     backups::ClusterBackups, saved_volume_endpoint::SavedVolumeEndpoint, state_backup, volume_api,
     volume_service::VolumeService,
 };
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use copepod_upgrader::{ClusterUpgrades, UpgradeCommands, UpgradedServer};
 use copepod_writes::{RaftClusterStore, packing};
 use futures::FutureExt;
@@ -60,6 +59,7 @@ use crate::{
     leader::{self, LeaderContext},
     lease_readers::LeaseReaders,
     readiness,
+    server_flags::{ClusterFlags, FlagReports},
 };
 
 /// What a server has opened in its data directory.
@@ -169,13 +169,8 @@ impl<'a> Assembly<'a> {
             volumes: VolumeService::new(backups.clone()),
             backups,
             memory_peaks: self.memory_peaks.clone(),
-            rebalancing_delay: self.config.rebalancing_delay,
-            acme: self.config.acme.clone(),
+            flags: ClusterFlags::of(self.config),
             network: self.opened.network.clone(),
-            naming: ClusterNaming {
-                server: self.config.member.name.clone(),
-                setting: self.config.cluster_name.clone(),
-            },
         }
     }
 
@@ -184,7 +179,8 @@ impl<'a> Assembly<'a> {
         let disk = ServerDisk::new(name, &self.config.member.data_dir, self.forwarder.clone());
         let memory_peaks = self.memory_peaks.clone();
         let measured_memory = Box::new(move || memory_peaks.current());
-        let rebalances = self.config.rebalancing_delay.is_some();
+        let rebalancing = ClusterFlags::of(self.config).rebalancing;
+        let rebalances = Box::new(move |view: &View| rebalancing.delay(view).is_some());
         let losses = Arc::new(LossWatch::new(self.opened.replica.clone(), measured_memory, rebalances));
         Arc::new(ClusterAlerts {
             name: name.clone(),
@@ -235,6 +231,10 @@ impl<'a> Assembly<'a> {
         LeaseReaders { store: self.store.clone(), leases: services.nodes.leases(), servers: self.forwarder.clone() }
     }
 
+    fn flag_reports(&self) -> FlagReports {
+        FlagReports { store: self.store.clone(), replica: self.opened.replica.clone(), servers: self.forwarder.clone() }
+    }
+
     fn router(&self, services: &LeaderContext) -> ServerRoutes {
         let of_machines =
             copepod_apiserver::deny_revoked_certificates(self.machine_routes(services), self.store.clone());
@@ -262,6 +262,7 @@ impl<'a> Assembly<'a> {
         grpc::router(services.nodes.clone(), peers, self.opened.authority.clone())
             .merge(self.lease_readers(services).router())
             .merge(key_management::order_router(self.key_management()))
+            .merge(self.flag_reports().router())
             .merge(usage::router(self.usage_sink()))
             .merge(services.alerts.panics.clone().router())
             .merge(services.alerts.observations.clone().router())
@@ -303,7 +304,7 @@ impl<'a> Assembly<'a> {
             diagnostics: Some(services.alerts.clone()),
             certificates: Some(Arc::new(CertificateCommands {
                 store: self.store.clone(),
-                flags: self.config.acme.clone(),
+                flags: services.flags.acme.clone(),
             })),
             upgrades: Some(Arc::new(UpgradeCommands(services.upgrades.clone()))),
             volume_backups: Some(Arc::new(SavedVolumeEndpoint::new(
@@ -328,6 +329,7 @@ impl<'a> Assembly<'a> {
             task::essential("object packing", packing::run(self.store.clone())),
             task::essential("binary trial", services.upgrades.clone().confirm_binary().then(|()| pending())),
             task::essential("readiness", readiness::run(replica.clone())),
+            task::essential("server flags", self.flag_reports().report(services.flags.clone()).then(|()| pending())),
             task::essential("leadership", leader::while_leading(services)),
         ];
         if let Some(sink) = self.usage_sink() {

@@ -1,9 +1,10 @@
 //! The settings of a server.
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf};
 
 use copepod_apiserver::StaticFiles;
 use copepod_certificates::acme::AcmeSettings;
+use copepod_controllers::server_flags::RebalancingDelay;
 use copepod_history::HistoryLimits;
 use copepod_membership::MemberSettings;
 
@@ -19,8 +20,8 @@ pub struct ServerConfig {
     /// The authority that certificates for applications are ordered from. Without it, the cluster's setting applies.
     pub acme: Option<AcmeSettings>,
     pub history: HistoryLimits,
-    /// How long a node must have been ready before pods are moved to it. `None` turns rebalancing off.
-    pub rebalancing_delay: Option<Duration>,
+    /// How long a node must have been ready before pods are moved to it. Without it, the cluster's setting applies.
+    pub rebalancing_delay: Option<RebalancingDelay>,
     /// An AuthenticationConfiguration with OIDC issuers.
     pub authentication_config: Option<PathBuf>,
     /// How people sign in at those issuers.

@@ -3,20 +3,12 @@
 //!
 //! Each loop is a separate task. Status updates of workloads wait while writes are slow.
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::sync::{Arc, LazyLock};
 
 use copepod_api::ClusterNetwork;
 use copepod_apiserver::Tunnels;
 use copepod_base::task::{self, EssentialTask};
-use copepod_bootstrap::ClusterNaming;
-use copepod_certificates::{
-    ApplicationCertificates,
-    acme::{self, AcmeSettings},
-    authority_controllers,
-};
+use copepod_certificates::{ApplicationCertificates, acme, authority_controllers};
 use copepod_controllers::Reconciler;
 use copepod_loops::{
     api_services::{self, LocalApiServices},
@@ -34,6 +26,8 @@ use copepod_storage::{
 use copepod_store::ClusterStore;
 use copepod_upgrader::ClusterUpgrades;
 use tokio::runtime::{Builder, Runtime};
+
+use crate::server_flags::ClusterFlags;
 
 /// A thread each for the controllers and the scheduler. They compute for seconds when thousands of pods change, and on the
 /// threads that serve connections that would delay requests and the nodes' heartbeats.
@@ -54,13 +48,10 @@ pub struct LeaderContext {
     pub volumes: Arc<VolumeService>,
     pub upgrades: Arc<ClusterUpgrades>,
     pub memory_peaks: Arc<MemoryPeaks>,
-    /// `None` if this server starts no rebalancing moves.
-    pub rebalancing_delay: Option<Duration>,
-    /// This server's own ACME flags, which override the cluster's setting.
-    pub acme: Option<AcmeSettings>,
+    /// This server's own flags.
+    pub flags: ClusterFlags,
     /// The network settings for a new cluster.
     pub network: ClusterNetwork,
-    pub naming: ClusterNaming,
 }
 
 /// Runs the leader's tasks each time that this server leads. Returns when the replica has stopped.
@@ -104,11 +95,10 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         volumes,
         upgrades,
         memory_peaks,
-        rebalancing_delay,
-        acme,
+        flags,
         network,
-        naming,
     } = context;
+    let ClusterFlags { naming, acme, rebalancing } = flags;
     let controllers = copepod_controllers::ALL.iter().map(event_expiry::with_clock_watch);
     let autoscaling = Arc::new(Autoscaling::new(tunnels.clone(), nodes.demand()));
     let others: [Arc<dyn Reconciler>; 3] =
@@ -141,9 +131,10 @@ fn spawn_leader_tasks(context: &LeaderContext) -> Vec<EssentialTask> {
         }),
     ];
     let _entered = COMPUTING.enter();
-    if let Some(delay) = rebalancing_delay {
-        loops.push(task::essential("rebalancing", rebalancing::run(store.clone(), memory_peaks.clone(), *delay)));
-    }
+    loops.push(task::essential(
+        "rebalancing",
+        rebalancing::run(store.clone(), memory_peaks.clone(), rebalancing.clone()),
+    ));
     loops.push(task::essential("controllers", controller_manager::run(store.clone(), reconcilers)));
     loops.push(task::essential("scheduler", scheduling::run(store.clone(), memory_peaks.clone())));
     loops

@@ -10,13 +10,13 @@ mod leader;
 mod lease_readers;
 mod readiness;
 mod server;
+mod server_flags;
 
 pub use config::ServerConfig;
 pub use copepod_apiserver::{OidcIssuers, PROJECT_CHANGE_COMMAND};
 pub use copepod_certificates::acme::{AcmeSettings, DnsProvider, DnsSolver, ExternalAccount};
-pub use copepod_controllers::services::certificates::AcmeDirectory;
+pub use copepod_controllers::{server_flags::RebalancingDelay, services::certificates::AcmeDirectory};
 pub use copepod_history::HistoryLimits;
-pub use copepod_loops::rebalancing::DEFAULT_REBALANCING_DELAY;
 pub use copepod_membership::{
     JoinTarget, MemberSettings,
     key_directory::password_of_upgrade_backup,

@@ -15,12 +15,12 @@ const DNS_WAIT: Duration = Duration::from_secs(60);
 /// Half of the time that an order may take.
 const DNS_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Where certificates for applications are ordered: the same on all servers, since the leader does it.
+/// Where certificates for applications are ordered.
 #[derive(Args)]
 pub struct AcmeArgs {
     /// Order TLS certificates for applications from the CA at this ACME directory URL, such as
-    /// https://acme-v02.api.letsencrypt.org/directory. Overrides `copepod letsencrypt`, which is sufficient for most
-    /// clusters. The other ACME flags take effect only if this flag is set. Use the same values on every server
+    /// https://acme-v02.api.letsencrypt.org/directory. `copepod letsencrypt` is sufficient for most clusters. The other
+    /// ACME flags take effect only if this flag is set. Changing them on one server changes them for the whole cluster
     #[arg(long, env = "COPEPOD_ACME_DIRECTORY", value_name = "URL")]
     acme_directory: Option<String>,
     /// Contact email address for the ACME account
@@ -101,8 +101,8 @@ impl AcmeArgs {
 
     fn dns_solver(&self) -> Result<Option<DnsSolver>, String> {
         let (flag, provider) = match (&self.acme_dns_server, &self.acme_dns_webhook) {
-            (Some(address), None) => ("--acme-dns-server", DnsProvider::Server(address)),
-            (None, Some(url)) => ("--acme-dns-webhook", DnsProvider::Webhook(url)),
+            (Some(address), None) => ("--acme-dns-server", DnsProvider::Server(address.clone())),
+            (None, Some(url)) => ("--acme-dns-webhook", DnsProvider::Webhook(url.clone())),
             (None, None) if self.acme_dns_domains.is_empty() => return Ok(None),
             _ => {
                 return Err(
@@ -118,7 +118,7 @@ impl AcmeArgs {
             return Err("--acme-dns-wait: must be at most 5m".to_owned());
         }
         let key = read("--acme-dns-key-file", self.acme_dns_key_file.as_deref())?;
-        DnsSolver::new(&provider, key.as_deref(), wait).map(Some).map_err(|why| format!("{flag}: {why}"))
+        DnsSolver::new(provider, key.as_deref(), wait).map(Some).map_err(|why| format!("{flag}: {why}"))
     }
 }
 

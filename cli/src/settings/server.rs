@@ -13,7 +13,7 @@ use copepod_client::{
     os::{host_name, paths::SERVER_DIR},
 };
 use copepod_control_plane::{
-    DEFAULT_REBALANCING_DELAY, EncryptionKeySource, Founder, HistoryLimits, JoinTarget, MemberSettings, OidcIssuers,
+    EncryptionKeySource, Founder, HistoryLimits, JoinTarget, MemberSettings, OidcIssuers, RebalancingDelay,
     ServerConfig, last_start,
 };
 use copepod_identity::JoinTokens;
@@ -29,8 +29,8 @@ const LISTEN: &str = "[::]:6443";
 pub struct ServerRunArgs {
     #[command(flatten)]
     pub itself: ServerIdentityArgs,
-    /// Cluster name shown in kubeconfig contexts, plans and prompts. A new name takes effect when this server next
-    /// becomes the leader [default: the name of the first server]
+    /// Cluster name shown in kubeconfig contexts, plans and prompts. Changing it renames the whole
+    /// cluster [default: the name of the first server]
     #[arg(long, env = "COPEPOD_CLUSTER_NAME", value_name = "NAME", value_parser = cluster_name::parse)]
     cluster_name: Option<String>,
     /// Address and port to listen on for clients, nodes and other servers. Use [::] for all IPv4 and IPv6 addresses
@@ -56,7 +56,7 @@ pub struct ServerRunArgs {
     #[arg(long, env = "COPEPOD_HISTORY_SIZE", value_name = "BYTES", value_parser = history_size)]
     history_size: Option<u64>,
     /// How long a node must be Ready before pods are moved to it to spread replicas. Use `never` to disable
-    /// rebalancing [default: 5m]
+    /// rebalancing. Changing it on one server changes it for the whole cluster [default: 5m]
     #[arg(long, env = "COPEPOD_REBALANCE_AFTER", value_name = "TIME", value_parser = rebalancing_delay)]
     rebalance_after: Option<RebalancingDelay>,
     /// Kubernetes AuthenticationConfiguration file that lists the trusted OIDC issuers. Changes to the file take effect
@@ -76,10 +76,6 @@ pub struct ServerRunArgs {
     #[command(flatten)]
     pub upgrades: super::upgrades::UpgradeSettingsArgs,
 }
-
-/// The value of `--rebalance-after`, which is `None` for `never`.
-#[derive(Clone)]
-struct RebalancingDelay(Option<Duration>);
 
 fn rebalancing_delay(text: &str) -> Result<RebalancingDelay, String> {
     if text == "never" {
@@ -187,7 +183,7 @@ impl ServerRunArgs {
                 join: self.join.filter(|join| !join.is_empty()).map(|server| JoinTarget { server, token: self.token }),
                 network: self.network.settings(),
             },
-            rebalancing_delay: self.rebalance_after.map_or(Some(DEFAULT_REBALANCING_DELAY), |delay| delay.0),
+            rebalancing_delay: self.rebalance_after,
             cluster_name: self.cluster_name,
             listen: self.listen,
             names: [self.names, self.detected_san].concat(),

@@ -1,7 +1,7 @@
 //! The cluster's name: `name` in the ConfigMap `kube-public/cluster-name`, which every authenticated user may read.
 //!
-//! Administrators rename a cluster by editing the ConfigMap, or by changing a server's setting. If the leader always
-//! enforced its setting, it would revert edits, and servers that disagree would rename the cluster at every election.
+//! Administrators rename a cluster by editing the ConfigMap, or by changing a server's setting. If every start
+//! enforced the setting, it would revert edits, and servers that disagree would keep renaming the cluster.
 //! So each value of a setting is applied only once, and an annotation records what each server has applied.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use copepod_access::{ROLE_BINDINGS, ROLES};
 use copepod_api::{
     CollectMap, Key, Request, RequestAction, User,
+    json::set_field,
     k8s_openapi::api::{
         core::v1::ConfigMap,
         rbac::v1::{Role, RoleBinding},
@@ -17,6 +18,7 @@ use copepod_api::{
     validation::names,
 };
 use copepod_store::View;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const NAMESPACE: &str = "kube-public";
@@ -31,8 +33,8 @@ const APPLIED_SETTINGS: &str = "copepod.io/applied-settings";
 /// The default for a cluster whose oldest server has a name that is not valid for a cluster.
 const FALLBACK_NAME: &str = "copepod";
 
-/// What the leader knows about how its cluster should be named.
-#[derive(Clone)]
+/// What a server says about how its cluster should be named.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct ClusterNaming {
     /// The name of this server.
     pub server: String,
@@ -40,19 +42,23 @@ pub struct ClusterNaming {
     pub setting: Option<String>,
 }
 
-/// Returns the requests that give the cluster its name. Without a setting, it is named after `oldest_server`.
+impl ClusterNaming {
+    /// Returns the request that applies this server's setting to a cluster that has a name, unless that has been done.
+    pub fn request(&self, view: &View) -> Option<Request> {
+        let stored = view.object(&Key::new(CONFIG_MAPS, NAMESPACE, CONFIG_MAP))?;
+        let mut patch = patch(stored.meta.annotations.get(APPLIED_SETTINGS), self)?;
+        set_field(&mut patch, ["metadata", "resourceVersion"], stored.revision.to_string().into());
+        Some(Request::merge::<ConfigMap>(&User::system("system:bootstrap"), NAMESPACE, CONFIG_MAP, patch))
+    }
+}
+
+/// Returns the requests that give the cluster its first name. Without a setting, it is named after `oldest_server`.
 pub(crate) fn requests(view: &View, user: &User, naming: &ClusterNaming, oldest_server: &str) -> Vec<Request> {
     let mut requests = Vec::new();
 
-    match view.object(&Key::new(CONFIG_MAPS, NAMESPACE, CONFIG_MAP)) {
-        Some(stored) => {
-            let patch = patch(stored.meta.annotations.get(APPLIED_SETTINGS), naming);
-            requests.extend(patch.map(|patch| Request::merge::<ConfigMap>(user, NAMESPACE, CONFIG_MAP, patch)));
-        }
-        None => {
-            let action = RequestAction::Create { object: config_map(naming, oldest_server) };
-            requests.push(Request::of::<ConfigMap>(user, NAMESPACE, CONFIG_MAP, "", action));
-        }
+    if view.object(&Key::new(CONFIG_MAPS, NAMESPACE, CONFIG_MAP)).is_none() {
+        let action = RequestAction::Create { object: config_map(naming, oldest_server) };
+        requests.push(Request::of::<ConfigMap>(user, NAMESPACE, CONFIG_MAP, "", action));
     }
 
     if view.object(&Key::new(ROLES, NAMESPACE, READER)).is_none() {
@@ -102,7 +108,7 @@ fn patch(annotation: Option<&str>, naming: &ClusterNaming) -> Option<Value> {
         Some(Err(_)) | None => BTreeMap::new(),
     };
 
-    // A server that leads for the first time often has the setting that another server has already applied.
+    // A server that reports for the first time often has the setting that another server has already applied.
     let is_known = applied.values().any(|other| other == setting);
     let renames = match applied.insert(naming.server.clone(), setting.clone()) {
         Some(previous) if previous == *setting => return None,
@@ -134,7 +140,7 @@ mod tests {
         let created = config_map(&naming("s1", Some("old")), "s1");
         let mut annotation = created["metadata"]["annotations"][APPLIED_SETTINGS].clone();
 
-        // Each row is a new leader, its setting, and the name that it gives the cluster.
+        // Each row is a server that starts, its setting, and the name that it gives the cluster.
         for (leader, setting, expected) in [
             ("s1", Some("old"), None),
             ("s3", None, None),

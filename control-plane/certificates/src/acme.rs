@@ -18,10 +18,14 @@ use std::{
 };
 
 use copepod_api::{Timestamp, acme::AcmeSetting, resource::SECRETS, time::SignedDuration};
-use copepod_controllers::services::certificates::{self, AcmeDirectory, CertificateOrder};
+use copepod_controllers::{
+    server_flags::{FlagValue, ServerFlag},
+    services::certificates::{self, AcmeDirectory, CertificateOrder},
+};
 use copepod_nodes::NodeService;
-use copepod_store::{ClusterStore, View};
+use copepod_store::ClusterStore;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use self::{
@@ -32,7 +36,6 @@ pub use self::{
     account::ExternalAccount,
     dns::{DnsProvider, DnsSolver},
 };
-use crate::stored_setting;
 
 /// Let's Encrypt's rate limits last up to a week. A later attempt was planned by a clock that was ahead.
 const BACKOFF_MAX: SignedDuration = SignedDuration::from_hours(8 * 24);
@@ -44,7 +47,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const DELAYS_AT_ONCE: usize = 32;
 
 /// Which authority certificates are ordered from.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct AcmeSettings {
     pub directory: AcmeDirectory,
     /// Writes the proofs for the directory's `dns_domains`.
@@ -72,14 +76,6 @@ impl From<AcmeSetting> for AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// Returns what a leader with these flags orders with: its flags, or else the cluster's setting.
-    pub(crate) fn in_effect(view: &View, flags: Option<&AcmeSettings>) -> Option<AcmeSettings> {
-        if view.is_rehearsal() {
-            return None;
-        }
-        flags.cloned().or_else(|| stored_setting::read(view).map(AcmeSettings::from))
-    }
-
     /// Whether orders could be placed at all.
     pub fn check(&self) -> Result<(), String> {
         http_client::AcmeHttpClient::new(self.authority_pem.as_deref()).map(drop)
@@ -96,13 +92,15 @@ pub(crate) struct AcmeClient {
 }
 
 /// Places orders and fetches certificates until dropped, and starts over whenever the cluster's setting changes.
-pub fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, flags: Option<AcmeSettings>) -> BoxFuture<'static, ()> {
+pub fn run(
+    store: Arc<dyn ClusterStore>,
+    nodes: NodeService,
+    flags: ServerFlag<AcmeSettings>,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            let view = store.view();
-            let settings = AcmeSettings::in_effect(&view, flags.as_ref());
-            let changed = stored_setting::until_changed(&*store, stored_setting::read(&view));
-            drop(view);
+            let settings = AcmeSettings::in_effect(&store.view(), &flags);
+            let changed = until_changed(&*store, &flags, settings.clone());
 
             match settings {
                 Some(settings) => tokio::select! {
@@ -113,6 +111,25 @@ pub fn run(store: Arc<dyn ClusterStore>, nodes: NodeService, flags: Option<AcmeS
             }
         }
     })
+}
+
+/// Waits until other settings than `known` are in effect.
+async fn until_changed(store: &dyn ClusterStore, flags: &ServerFlag<AcmeSettings>, known: Option<AcmeSettings>) {
+    let key = AcmeSettings::key();
+    loop {
+        let view = store.view();
+        if AcmeSettings::in_effect(&view, flags) != known {
+            return;
+        }
+
+        let mut cursor = store.watch(Some(SECRETS), view.revision());
+        drop(view);
+        while let Ok(events) = cursor.next().await {
+            if events.iter().any(|event| event.object.key == key) {
+                break;
+            }
+        }
+    }
 }
 
 async fn run_with(store: Arc<dyn ClusterStore>, nodes: NodeService, settings: AcmeSettings) {

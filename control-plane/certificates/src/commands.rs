@@ -9,7 +9,10 @@ use copepod_api::{
     resource::{INGRESSES, NAMESPACES},
 };
 use copepod_apiserver::CertificateEndpoint;
-use copepod_controllers::services::certificates::{CertificateOrder, sites};
+use copepod_controllers::{
+    server_flags::ServerFlag,
+    services::certificates::{CertificateOrder, sites},
+};
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use serde_json::{Value, json};
 
@@ -22,19 +25,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct CertificateCommands {
     pub store: Arc<dyn ClusterStore>,
     /// This server's own ACME flags.
-    pub flags: Option<AcmeSettings>,
+    pub flags: ServerFlag<AcmeSettings>,
 }
 
 impl CertificateEndpoint for CertificateCommands {
     fn status(&self) -> BoxFuture<'_, StatusResult<Value>> {
         Box::pin(async move {
             let view = self.store.linearizable_view().await?;
-            let settings = AcmeSettings::in_effect(&view, self.flags.as_ref());
+            let settings = AcmeSettings::in_effect(&view, &self.flags);
             let orders = CertificateOrder::all(&view).into_iter();
             let status = AcmeStatus {
                 directory: settings.as_ref().map(|settings| settings.directory.url.clone()),
                 email: settings.and_then(|settings| settings.email),
-                is_from_flags: self.flags.is_some(),
+                is_from_flags: false,
                 is_rehearsal: view.is_rehearsal(),
                 orders: orders
                     .map(|(_, order)| format!("{}: {}", order.namespace, order.state_with_next_attempt()))
@@ -46,21 +49,18 @@ impl CertificateEndpoint for CertificateCommands {
 
     fn change(&self, setting: Option<AcmeSetting>) -> BoxFuture<'_, StatusResult<Value>> {
         Box::pin(async move {
-            if self.flags.is_some() {
-                return Err(Status::bad_request(
-                    "the leader has its own --acme-directory (server.acmeDirectory), which overrides the cluster's \
-                     setting; remove it from every server and restart them first",
-                ));
-            }
-
             until_bootstrapped(&*self.store).await?;
             let view = self.store.linearizable_view().await?;
             if let Some(setting) = &setting {
                 check(&view, setting).map_err(Status::bad_request)?;
             }
-            if let Some(request) = stored_setting::write(&view, setting.as_ref()) {
-                self.store.submit(vec![request]).await?;
+            // A leader of an earlier version would return to its own flags.
+            if self.flags.changes(&view).iter().any(|change| change.value().is_some()) {
+                let required = view.level().require(ClusterLevel::FIVE, "replacing a server's --acme-directory");
+                required.map_err(Status::bad_request)?;
             }
+
+            self.store.submit(vec![stored_setting::write(&view, &self.flags, setting.as_ref())]).await?;
             self.status().await
         })
     }
@@ -69,7 +69,7 @@ impl CertificateEndpoint for CertificateCommands {
         Box::pin(async move {
             let view = self.store.view();
             let ingress = ingress(&view, namespace, name)?;
-            let directory = AcmeSettings::in_effect(&view, self.flags.as_ref()).map(|settings| settings.directory);
+            let directory = AcmeSettings::in_effect(&view, &self.flags).map(|settings| settings.directory);
 
             // The report reads every Ingress of the namespace.
             let task = copepod_base::task::blocking("site report", move || {

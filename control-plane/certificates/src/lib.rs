@@ -8,6 +8,7 @@ mod stored_setting;
 use copepod_api::{Key, Plan, Status, Timestamp, k8s_openapi::api::core::v1::Secret, resource::SECRETS};
 use copepod_controllers::{
     Reconciler,
+    server_flags::{FlagValue, ServerFlag},
     services::certificates::{self, AUTHORITY_NAMESPACE, AUTHORITY_SECRET, CertificateFiles},
 };
 use copepod_identity::{ApplicationAuthority, IssuedCertificate};
@@ -18,7 +19,7 @@ use crate::acme::AcmeSettings;
 /// Makes what is missing, and renews it.
 pub struct ApplicationCertificates {
     /// This server's own ACME flags.
-    pub flags: Option<AcmeSettings>,
+    pub flags: ServerFlag<AcmeSettings>,
 }
 
 impl Reconciler for ApplicationCertificates {
@@ -27,7 +28,7 @@ impl Reconciler for ApplicationCertificates {
     }
 
     fn wakes(&self, view: &View, event: &WatchEvent) -> Vec<Key> {
-        if event.object.key.resource == SECRETS && event.object.key == stored_setting::key() {
+        if event.object.key.resource == SECRETS && event.object.key == AcmeSettings::key() {
             return certificates::all(view);
         }
         certificates::wakes(view, event)
@@ -38,7 +39,7 @@ impl Reconciler for ApplicationCertificates {
     }
 
     fn reconcile(&self, view: &View, key: &Key, now: Timestamp) -> Plan {
-        let directory = AcmeSettings::in_effect(view, self.flags.as_ref()).map(|settings| settings.directory);
+        let directory = AcmeSettings::in_effect(view, &self.flags).map(|settings| settings.directory);
         certificates::reconcile(view, key, &|hosts| sign(view, hosts, now), directory.as_ref(), now)
     }
 

@@ -22,6 +22,7 @@ pub mod policy;
 pub mod published_addresses;
 mod reconciler;
 mod requests;
+pub mod server_flags;
 pub mod services;
 pub mod storage;
 mod time;

@@ -8,8 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{Backoff, Plan, Revision, Timestamp};
+use copepod_api::{Backoff, Key, Plan, Revision, Timestamp, resource::SECRETS};
 use copepod_base::task;
+use copepod_controllers::server_flags::{FlagValue, RebalancingDelay, ServerFlag};
 use copepod_forecast::rebalancing::{self, Rebalancer};
 use copepod_store::ClusterStore;
 use futures::future::BoxFuture;
@@ -17,9 +18,6 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio_util::sync::CancellationToken;
 
 use crate::scheduling::MemoryPeaks;
-
-/// How long a node must have been ready before pods are moved to it, unless a setting says otherwise.
-pub const DEFAULT_REBALANCING_DELAY: Duration = Duration::from_secs(300);
 
 /// After a decision without a move, the loop rests this many times as long as the decision took.
 const REST_FACTOR: u32 = 50;
@@ -33,13 +31,17 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 struct RebalancingLoop {
     store: Arc<dyn ClusterStore>,
     memory_peaks: Arc<MemoryPeaks>,
-    delay: Duration,
+    flag: ServerFlag<RebalancingDelay>,
 }
 
 /// Runs until dropped.
-pub fn run(store: Arc<dyn ClusterStore>, memory_peaks: Arc<MemoryPeaks>, delay: Duration) -> BoxFuture<'static, ()> {
+pub fn run(
+    store: Arc<dyn ClusterStore>,
+    memory_peaks: Arc<MemoryPeaks>,
+    flag: ServerFlag<RebalancingDelay>,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let state = RebalancingLoop { store, memory_peaks, delay };
+        let state = RebalancingLoop { store, memory_peaks, flag };
         let mut n_failures = 0;
 
         loop {
@@ -79,8 +81,8 @@ impl RebalancingLoop {
 
     async fn decide(&self) -> Option<Plan> {
         let view = self.store.view();
+        let Some(delay) = self.flag.delay(&view) else { return Some(Plan::default()) };
         let measured_memory = self.memory_peaks.current();
-        let delay = self.delay;
 
         // The thread stops when this server loses the leadership.
         let stop = CancellationToken::new();
@@ -96,7 +98,7 @@ impl RebalancingLoop {
     }
 
     async fn wait_for_change(&self, revision: Revision, due: Option<Timestamp>) {
-        let mut cursor = self.store.watch_keys(rebalancing::is_watched, revision);
+        let mut cursor = self.store.watch_keys(is_watched, revision);
         let pause = match due {
             Some(due) => Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default(),
             None => Duration::MAX,
@@ -104,11 +106,19 @@ impl RebalancingLoop {
 
         let change = async {
             while let Ok(events) = cursor.next().await {
-                if events.iter().any(rebalancing::wakes) {
+                if events.iter().any(|event| rebalancing::wakes(event) || is_setting(&event.object.key)) {
                     return;
                 }
             }
         };
         let _ = tokio::time::timeout(pause, change).await;
     }
+}
+
+fn is_watched(key: &Key) -> bool {
+    rebalancing::is_watched(key) || is_setting(key)
+}
+
+fn is_setting(key: &Key) -> bool {
+    key.resource == SECRETS && *key == RebalancingDelay::key()
 }

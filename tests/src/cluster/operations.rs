@@ -4,6 +4,7 @@ mod alerts;
 mod audit;
 pub(crate) mod backups;
 pub(crate) mod certificates;
+mod cluster_settings;
 mod consistent_backups;
 mod deleted_namespaces;
 mod drains;

@@ -7,10 +7,14 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use copepod_api::{
-    Key, Request, RequestAction, User, json::set_field, k8s_openapi::api::core::v1::Secret, resource::SECRETS,
+    Key, Request, RequestAction, User,
+    json::set_field,
+    k8s_openapi::{ByteString, api::core::v1::Secret},
+    resource::SECRETS,
 };
 use copepod_store::ClusterStore;
 use instant_acme::{Account, AccountCredentials, Error, ExternalAccountKey, NewAccount};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::Mutex;
 
@@ -26,8 +30,11 @@ const CREDENTIALS: &str = "credentials.json";
 const DIRECTORY: &str = "copepod.io/acme-directory";
 
 /// The credentials of a customer account, which some CAs require for a new ACME account (RFC 8555, section 7.3.4).
-#[derive(Clone)]
-pub struct ExternalAccount(Arc<ExternalAccountKey>);
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct ExternalAccount {
+    id: String,
+    key: ByteString,
+}
 
 impl ExternalAccount {
     /// `key` is the HMAC key as CAs hand it out: in base64url, or in plain base64.
@@ -35,7 +42,7 @@ impl ExternalAccount {
         let text = key.trim_start_matches('\u{feff}').trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
         let key = BASE64_URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty());
         let key = key.ok_or("expected the HMAC key in base64url, and nothing else")?;
-        Ok(ExternalAccount(Arc::new(ExternalAccountKey::new(key_id.to_owned(), &key))))
+        Ok(ExternalAccount { id: key_id.to_owned(), key: ByteString(key) })
     }
 }
 
@@ -80,8 +87,9 @@ impl AcmeAccount {
                 let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
                 let wanted =
                     NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-                let binding = self.settings.external_account.as_ref().map(|account| &*account.0);
-                let made = builder.create(&wanted, self.settings.directory.url.clone(), binding).await;
+                let external = self.settings.external_account.as_ref();
+                let binding = external.map(|account| ExternalAccountKey::new(account.id.clone(), &account.key.0));
+                let made = builder.create(&wanted, self.settings.directory.url.clone(), binding.as_ref()).await;
                 let (account, credentials) = made.map_err(|error| match &error {
                     _ if binding.is_none() && is_problem(&error, "externalAccountRequired") => failure(
                         "the CA requires external account binding; set --acme-eab-key-id and --acme-eab-key-file on \

@@ -3,7 +3,9 @@
 mod dynamic_update;
 mod webhook;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
+
+use serde::{Deserialize, Serialize};
 
 use self::{dynamic_update::UpdateServer, webhook::DnsWebhook};
 
@@ -11,17 +13,20 @@ use self::{dynamic_update::UpdateServer, webhook::DnsWebhook};
 const CHANGE_MAX: Duration = Duration::from_secs(120);
 
 /// Who changes records.
-pub enum DnsProvider<'a> {
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum DnsProvider {
     /// `host:port` of a name server that takes updates.
-    Server(&'a str),
+    Server(String),
     /// The URL of a program.
-    Webhook(&'a str),
+    Webhook(String),
 }
 
 /// Writes proofs into the DNS.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct DnsSolver {
-    writer: Arc<RecordWriter>,
+    provider: DnsProvider,
+    key: Option<String>,
     /// Until all name servers of a zone have a new record.
     propagation: Duration,
 }
@@ -58,13 +63,11 @@ impl fmt::Debug for DnsSolver {
 
 impl DnsSolver {
     /// `key` is a TSIG key for a server, and `USER:PASSWORD` for a webhook.
-    pub fn new(provider: &DnsProvider<'_>, key: Option<&str>, propagation: Duration) -> Result<DnsSolver, String> {
-        let key = key.map(|key| key.trim_start_matches('\u{feff}').trim());
-        let writer = match provider {
-            DnsProvider::Server(address) => RecordWriter::Server(UpdateServer::new(address, key)?),
-            DnsProvider::Webhook(url) => RecordWriter::Webhook(Box::new(DnsWebhook::new(url, key)?)),
-        };
-        Ok(DnsSolver { writer: Arc::new(writer), propagation })
+    pub fn new(provider: DnsProvider, key: Option<&str>, propagation: Duration) -> Result<DnsSolver, String> {
+        let key = key.map(|key| key.trim_start_matches('\u{feff}').trim().to_owned());
+        let solver = DnsSolver { provider, key, propagation };
+        solver.writer()?;
+        Ok(solver)
     }
 
     /// Adds records beside those that their names have, and waits until they have spread.
@@ -85,9 +88,17 @@ impl DnsSolver {
         }
     }
 
+    fn writer(&self) -> Result<RecordWriter, String> {
+        let key = self.key.as_deref();
+        Ok(match &self.provider {
+            DnsProvider::Server(address) => RecordWriter::Server(UpdateServer::new(address, key)?),
+            DnsProvider::Webhook(url) => RecordWriter::Webhook(Box::new(DnsWebhook::new(url, key)?)),
+        })
+    }
+
     async fn change(&self, change: RecordChange, record: &TxtRecord) -> Result<(), String> {
         let changed = async {
-            match &*self.writer {
+            match self.writer()? {
                 RecordWriter::Server(server) => server.change(change, record).await,
                 RecordWriter::Webhook(webhook) => webhook.change(change, record).await,
             }

@@ -43,7 +43,7 @@ pub struct LossWatch {
     replica: Replica,
     measured_memory: Box<dyn Fn() -> MeasuredMemory + Send + Sync>,
     /// Whether the leader separates replicas that share a node.
-    rebalances: bool,
+    rebalances: Box<dyn Fn(&View) -> bool + Send + Sync>,
     latest: Mutex<LossReport>,
     /// The workloads whose replicas share a node in that report, and which rebalancing is about to separate.
     separating: Mutex<BTreeSet<Key>>,
@@ -56,7 +56,7 @@ impl LossWatch {
     pub fn new(
         replica: Replica,
         measured_memory: Box<dyn Fn() -> MeasuredMemory + Send + Sync>,
-        rebalances: bool,
+        rebalances: Box<dyn Fn(&View) -> bool + Send + Sync>,
     ) -> LossWatch {
         LossWatch { replica, measured_memory, rebalances, latest: Mutex::default(), separating: Mutex::default() }
     }
@@ -178,7 +178,7 @@ impl LossWatch {
     /// Replaces the report, and returns the measurements that it depends on. After a panic the previous report stays.
     async fn rehearse_all(&self, view: View) -> RehearsedMemory {
         let measured = (self.measured_memory)();
-        let rebalances = self.rebalances;
+        let rebalances = (self.rebalances)(&view);
         let work = task::blocking("node loss rehearsal", move || {
             let began = Instant::now();
             let goes_on = || began.elapsed() < REHEARSAL_TIMEOUT;

@@ -43,7 +43,7 @@ pub fn run(data_dir: PathBuf) -> ExitCode {
         names: Vec::new(),
         console: None,
         history: Default::default(),
-        rebalancing_delay: Some(copepod_control_plane::DEFAULT_REBALANCING_DELAY),
+        rebalancing_delay: None,
         authentication_config: None,
         login_config: None,
         audit: Default::default(),

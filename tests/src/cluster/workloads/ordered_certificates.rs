@@ -202,7 +202,8 @@ fn hosts_are_proved_in_the_dns_and_by_tls_where_port_80_is_closed() {
 #[ignore = "needs root, cluster, knotd, kubectl, openssl, pebble"]
 fn a_certificate_is_ordered_served_and_renewed() {
     let (cluster, _authority) = cluster_with_authority(80);
-    assert!(cluster.fails(&["letsencrypt", "off"]).contains("--acme-directory"));
+    assert!(cluster.ok(&["letsencrypt", "off"]).contains("is off"));
+    cluster.ok(&["letsencrypt", "on", "me@example.org", "--agree-tos", "--directory", DIRECTORY]);
     cluster.apply(&ingress("web", "web.test").to_string());
     until_trusted(&cluster, "web.test");
     let proofs = || cluster.get(&["configmaps", "acme-challenges", "-n", "kube-system"])["data"].clone();

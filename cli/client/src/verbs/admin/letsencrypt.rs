@@ -90,7 +90,7 @@ pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliRe
     Ok(())
 }
 
-/// Returns the directory whose certificates would be replaced. A leader with its own flags refuses the change.
+/// Returns the directory whose certificates would be replaced. A leader of 0.4.0 with its own flags refuses the change.
 fn replaced_directory<'a>(current: &'a AcmeStatus, wanted: &str) -> Option<&'a str> {
     current.directory.as_deref().filter(|directory| *directory != wanted && !current.is_from_flags)
 }

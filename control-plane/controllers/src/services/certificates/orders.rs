@@ -36,7 +36,8 @@ const REFUSAL_REFILL_SECONDS: i64 = 12 * 60;
 const RETRIED_REFUSALS_MAX: u32 = 500;
 
 /// An authority that certificates are ordered from.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct AcmeDirectory {
     pub url: String,
     /// The domains in whose DNS the servers can write proofs, in lower case.

@@ -34,7 +34,7 @@ pub enum OfferedCluster {
     /// The machine is already one of its servers.
     Existing,
     Joined,
-    /// The server has `--acme-directory`, which would override the setting.
+    /// The server has `--acme-directory`, which sets the same thing.
     WithAcmeFlags,
 }
 
@@ -67,7 +67,7 @@ impl LetsEncryptOffer {
             OfferedCluster::Joined => Err(CliError::new("--letsencrypt is for the first server of a cluster")
                 .hint("remove it; `copepod letsencrypt on EMAIL` changes an existing cluster")),
             OfferedCluster::WithAcmeFlags => {
-                Err(CliError::new("the server's --acme-directory would override --letsencrypt")
+                Err(CliError::new("--letsencrypt cannot be combined with the server's --acme-directory")
                     .hint("remove one of them"))
             }
             OfferedCluster::New | OfferedCluster::Existing => {
