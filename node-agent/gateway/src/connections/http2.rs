@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_base::task;
-use http::Request;
+use http::{Method, Request};
 use http_body::{Body, Frame, SizeHint};
 use hyper::{body::Incoming, rt::Executor, server::conn::http2::Builder, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -53,12 +53,13 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let pause_max = facts.proxy.client_pause_max;
     let answer = service_fn(move |request: Request<Incoming>| {
         let facts = facts.clone();
+        let is_head = request.method() == Method::HEAD;
         let request = Box::new(request.map(|body| IncomingBody::streamed(body, true, pause_max)));
         // Boxed, or it would be copied on each step into the task of a stream.
         Box::pin(async move {
             let response = facts.proxy.answer(request, &facts).await;
             let may_wait = is_grpc(response.headers());
-            Ok::<_, Infallible>(response.map(|body| WatchedBody { body, may_wait }))
+            Ok::<_, Infallible>(response.map(|body| WatchedBody { body, may_wait, is_head }))
         })
     });
     let mut builder = Builder::new(StreamExecutor { pause_max });
@@ -113,6 +114,8 @@ struct WatchedBody {
     body: AnswerBody,
     /// With gRPC, to withhold the window is how a receiver slows its sender down.
     may_wait: bool,
+    /// The response to HEAD must end with its headers, which hyper ensures only for HTTP/1.
+    is_head: bool,
 }
 
 impl Body for WatchedBody {
@@ -126,7 +129,7 @@ impl Body for WatchedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.is_head || self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -43,6 +43,17 @@ async fn requests_reach_the_pods_of_their_host_and_path() {
 }
 
 #[tokio::test]
+async fn the_gateways_own_answer_to_head_has_no_body_in_http2() {
+    let gateway = Gateway::with_routes(&["shop.test / shop"], &[("shop", pod("shop").await)]).await;
+    for (method, has_body) in [("GET", true), ("HEAD", false)] {
+        let request = Request::builder().method(method).uri("http://other.test/").body(Full::default()).unwrap();
+        let response = gateway.ask_http2(request).await;
+        assert_eq!(response.status(), 404);
+        assert_eq!(response.collect().await.unwrap().to_bytes().is_empty(), !has_body, "{method}");
+    }
+}
+
+#[tokio::test]
 async fn a_pod_that_is_gone_costs_no_request() {
     let mut gateway = Gateway::with_routes(&[" / web"], &[]).await;
     let gone = SocketAddr::from(([127, 0, 0, 1], reserved_port()));
