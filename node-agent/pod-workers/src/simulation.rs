@@ -9,7 +9,9 @@ use copepod_api::compose::{
     tracked_files::TRACKED_ANNOTATION_PREFIX,
 };
 use copepod_pods::spec;
-use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, ExecAction, LifecycleHandler, Pod, Probe, Volume};
+use k8s_openapi::api::core::v1::{
+    Container, EmptyDirVolumeSource, ExecAction, LifecycleHandler, Pod, Probe, Volume, VolumeMount,
+};
 
 /// The command of a container that exits at once with 0. The simulated runtime keeps any other running.
 const EXITS: &str = "true";
@@ -63,8 +65,12 @@ fn simplify_container(container: &mut Container, command: &str) {
     container.command = Some(vec![command.to_owned()]);
     container.args = None;
     container.security_context = None;
-    container.volume_mounts = None;
     container.volume_devices = None;
+
+    // A node prepares only the volumes that are mounted, and a PVC without a directory would count as lost.
+    for mount in container.volume_mounts.iter_mut().flatten() {
+        *mount = VolumeMount { name: mount.name.clone(), mount_path: mount.mount_path.clone(), ..Default::default() };
+    }
 
     let exec = Some(ExecAction { command: Some(vec![EXITS.to_owned()]) });
     let probes = [&mut container.startup_probe, &mut container.readiness_probe, &mut container.liveness_probe];
@@ -127,6 +133,7 @@ mod tests {
                 "command": ["pause"],
                 "readinessProbe": {"exec": {"command": ["true"]}, "initialDelaySeconds": 7},
                 "lifecycle": {"postStart": {"exec": {"command": ["true"]}}, "preStop": {"sleep": {"seconds": 2}}},
+                "volumeMounts": [{"name": "data", "mountPath": "/data"}],
             }],
             "volumes": [
                 {"name": "host", "emptyDir": {}},
