@@ -80,6 +80,8 @@ pub fn main(arguments: &[OsString], trim_heap: fn()) -> i32 {
 fn log_libcontainer_errors() {
     let Ok(own) = std::os::fd::AsFd::as_fd(&std::io::stderr()).try_clone_to_owned() else { return };
     tracing_subscriber::fmt()
+        // libcontainer closes that copy before it executes the command, and a failed write would go to the container's log.
+        .log_internal_errors(false)
         .with_max_level(tracing::Level::ERROR)
         .with_writer(std::sync::Mutex::new(std::fs::File::from(own)))
         .with_ansi(false)

@@ -57,7 +57,7 @@ fn a_command_gets_its_streams_and_the_networks_of_its_service() {
     assert!(said.contains("rows") && said.contains("Read-only file system"), "{said}");
     let said = cluster.fails(&["run", "web", "--", "/nothing"]);
     assert!(said.contains("the command did not start: exec /nothing: no such file"), "{said}");
-    assert!(!said.contains("attach"), "{said}");
+    assert!(!said.contains("attach") && !said.contains("tracing-subscriber"), "{said}");
 
     let output = cluster.try_run(&["run", "nightly"]);
     assert!(output.status.code() == Some(4) && text(&output).contains("swept"), "{}", text(&output));
