@@ -112,7 +112,7 @@ impl<'a> ProjectClues<'a> {
     }
 
     /// Returns the apply set that the command line of an apply states.
-    pub(crate) fn stated_set(&self) -> Option<String> {
+    fn stated_set(&self) -> Option<String> {
         let ProjectUse::Apply { prunes } = self.usage else { return None };
         self.paths.apply_set(self.set, prunes, self.namespace)
     }

@@ -157,13 +157,22 @@ fn clues<'a>(intent: &'a DeployIntent, checkout: &'a ProjectCheckout) -> Project
     ProjectClues { set: intent.set.as_deref(), ..ProjectClues::new(usage, &intent.namespace, checkout) }
 }
 
+/// Returns the apply set of the command line. The files of one Compose project are pruned as the set of the first.
+fn apply_set(intent: &DeployIntent, checkout: &ProjectCheckout) -> Option<String> {
+    let mut paths = checkout.paths.clone();
+    if intent.prunes && checkout.compose.len() == 1 && checkout.manifests.is_empty() {
+        paths.paths.truncate(1);
+    }
+    paths.apply_set(intent.set.as_deref(), intent.prunes, &intent.namespace)
+}
+
 /// Returns the fields of the request that the command line gives.
 fn base_request(
     intent: &DeployIntent,
     checkout: &ProjectCheckout,
     facts: &ProjectFacts,
 ) -> Decided<ApplyRequest<ObjectManifest>> {
-    let set = clues(intent, checkout).stated_set();
+    let set = apply_set(intent, checkout);
     if intent.prunes && set.is_none() {
         let error = "--prune requires an apply set name, because the manifests are not one directory or file";
         return Err(ProjectError::new(error).hint("pass --set NAME, with the same name each time").into());
@@ -333,4 +342,34 @@ fn deletion(object: &Value) -> Option<TxnObject<ObjectManifest>> {
         version: kind.version.to_string(),
         action: TxnAction::Delete { uid: object["metadata"]["uid"].as_str().map(str::to_owned), grace_period: None },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        compose::ProjectInput,
+        paths::{SourcePath, SourcePaths},
+    };
+
+    #[test]
+    fn the_files_of_one_compose_project_are_pruned_as_the_set_of_the_first() {
+        let files = ["shop/compose.yaml", "shop/staging.yaml"].map(|name| SourcePath::File(name.to_owned()));
+        for (n_projects, prunes, set, expected) in [
+            (1, true, None, Some("staging:shop/compose.yaml")),
+            (1, true, Some("named"), Some("staging:named")),
+            (1, false, None, None),
+            (2, true, None, None),
+            (0, true, None, None),
+        ] {
+            let set = set.map(str::to_owned);
+            let intent = DeployIntent { namespace: "staging".to_owned(), prunes, set, ..DeployIntent::default() };
+            let checkout = ProjectCheckout {
+                paths: SourcePaths { paths: files.to_vec(), ..SourcePaths::default() },
+                compose: vec![ProjectInput::default(); n_projects],
+                manifests: Vec::new(),
+            };
+            assert_eq!(apply_set(&intent, &checkout).as_deref(), expected, "{n_projects} {prunes}");
+        }
+    }
 }

@@ -13,7 +13,7 @@ use copepod_api::{
 use copepod_compose::{ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
 use serde_json::{Value, json};
 
-use super::{DeployIntent, clues, salts};
+use super::{DeployIntent, apply_set, clues, salts};
 use crate::{
     Decided, ProjectError, Undecided,
     checkout::ProjectCheckout,
@@ -58,7 +58,7 @@ pub fn convert_offline(projects: Vec<ProjectInput>) -> Decided<ComposeConversion
 impl ComposeConverter {
     pub fn read(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<ComposeConverter> {
         let clues = clues(intent, checkout);
-        let pruned_set = clues.stated_set().filter(|_| intent.prunes);
+        let pruned_set = apply_set(intent, checkout).filter(|_| intent.prunes);
         let mut converter = ComposeConverter { intent: intent.clone(), pruned_set, ..ComposeConverter::default() };
 
         // Releases are read before objects: if one comes in between, the server refuses what is made of both.
