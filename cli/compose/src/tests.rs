@@ -268,9 +268,28 @@ fn keys_without_a_counterpart_are_named_with_their_lines() {
     let warnings = all["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 2, "{all}");
     for (warning, place) in warnings.iter().zip(["3: pids_limit", "4: rollback_config"]) {
-        let start = format!("compose.yaml:{place}: not supported and ignored; ");
+        let start = format!("compose.yaml:{place}: not supported and ignored for web; ");
         assert!(warning.as_str().unwrap().starts_with(&start), "{warning}");
     }
+}
+
+#[test]
+fn images_are_built_in_the_order_of_the_file() {
+    let all = web("build: .", "  app: {image: app, build: app}");
+    assert_eq!(all["builds"], json!(["web -- /shop", "app -- /shop/app"]), "{all}");
+
+    let all = web("build: .", "  app: {build: {additional_contexts: {base: 'service:web'}}}");
+    assert!(all["errors"][0].as_str().unwrap().contains("put that service first"), "{all}");
+}
+
+#[test]
+fn a_shared_key_is_reported_once_with_the_services_that_ignore_it() {
+    let rest =
+        "  one: {image: task, restart: 'no', deploy: *deploy}\n  two: {image: task, restart: 'no', deploy: *deploy}";
+    let all = web("deploy: &deploy {update_config: {order: start-first}}", rest);
+    let warnings = all["warnings"].as_array().unwrap().iter().filter_map(Value::as_str);
+    let ignored = Vec::from_iter(warnings.filter(|warning| warning.contains("update_config")));
+    assert_eq!(ignored, ["compose.yaml:2: update_config: not supported and ignored for one, two"]);
 }
 
 #[test]
@@ -292,6 +311,7 @@ fn mistakes_are_named_with_their_lines() {
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
         ("user: '${UNSET:?who}'", "", ":2: user: variable UNSET is required: who"),
+        ("user: '${UNSET:?}'", "", "UNSET is required; export it, or store it with `copepod env set UNSET=VALUE`"),
         ("env_file: a", "== a\nA=1\nB='open", "a:2: B: unterminated quote '"),
         ("secrets: [a]", "secrets: {a: {file: none}}", ":3: file: file /shop/none not found"),
         ("depends_on: [b]", "  b: {image: b, profiles: [x]}", ":2: b: service b is not enabled"),

@@ -3,6 +3,8 @@
 
 mod advice;
 
+use std::collections::BTreeMap;
+
 use crate::{Checked, ComposeMessage, tree::YamlNode};
 
 /// The keys of the Compose specification. `*` stands for each entry of a mapping, `[]` for each item in long syntax.
@@ -99,23 +101,42 @@ fn is_extension(setting: &YamlNode) -> bool {
     setting.key.starts_with("x-")
 }
 
+/// The warning about each ignored key and its advice, with the services that ignore it. An anchor can give one key to
+/// several services, of which others may support it.
+type IgnoredKeys<'a> = BTreeMap<(ComposeMessage, Option<String>), Vec<&'a str>>;
+
 pub fn warnings(root: &YamlNode) -> Vec<ComposeMessage> {
-    let mut warnings = Vec::new();
+    let mut ignored = IgnoredKeys::new();
     for section in root.children() {
-        collect_warnings(&section.key, root, section, &mut warnings);
+        collect_ignored(&section.key, None, root, section, &mut ignored);
+    }
+
+    let mut warnings = Vec::new();
+    for ((mut warning, advice), services) in ignored {
+        warning.text.extend((!services.is_empty()).then(|| format!(" for {}", services.join(", "))));
+        warning.text.extend(advice.map(|text| format!("; {text}")));
+        warnings.push(warning);
     }
     warnings
 }
 
-fn collect_warnings(section: &str, parent: &YamlNode, setting: &YamlNode, warnings: &mut Vec<ComposeMessage>) {
+fn collect_ignored<'a>(
+    section: &str,
+    service: Option<&'a str>,
+    parent: &YamlNode,
+    setting: &'a YamlNode,
+    ignored: &mut IgnoredKeys<'a>,
+) {
     if is_extension(setting) || setting.is_null() {
         return;
     }
 
     if setting.is_read.get() {
-        setting.children().iter().for_each(|child| collect_warnings(section, setting, child, warnings));
+        let service = service.or((section == "services" && *parent.key == *section).then_some(&*setting.key));
+        setting.children().iter().for_each(|child| collect_ignored(section, service, setting, child, ignored));
     } else if !advice::is_harmless(section, parent, setting) {
-        let advice = advice::alternative(section, parent, setting).map(|text| format!("; {text}"));
-        warnings.push(setting.message(format!("not supported and ignored{}", advice.unwrap_or_default())));
+        let warning = (setting.message("not supported and ignored"), advice::alternative(section, parent, setting));
+        let services = ignored.entry(warning).or_default();
+        services.extend(service.filter(|service| !services.contains(service)));
     }
 }

@@ -191,6 +191,9 @@ impl ProjectInput {
             _ => Ok(VariableReport::default()),
         };
         let mut report = report.map_err(|error| with_notes(vec![error], &warnings))?;
+        if builds {
+            report.add_unset_build_secrets(&|name| machine.variable(name));
+        }
 
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
         let converted = copepod_compose::convert(&project, &host).map_err(|errors| {

@@ -42,6 +42,12 @@ pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Che
         }
     }
     for entry in build.entries("additional_contexts")? {
+        if entry.text()?.starts_with("service:") {
+            return Err(entry.message(
+                "another service cannot be a context; write `FROM` with that service's `image` in the Dockerfile, and \
+                 put that service first, because images are built in the order of the file",
+            ));
+        }
         arguments.push(format!("--build-context={}={}", entry.key, place(entry, entry.text()?)?));
     }
     for key in ["target", "network"] {

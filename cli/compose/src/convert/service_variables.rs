@@ -28,6 +28,8 @@ pub struct ServiceVariables {
     pub env_files: Vec<String>,
     /// The variables that the service's `build` uses, whether or not images are built now.
     pub build_variables: BTreeSet<String>,
+    /// The variables of the build's secrets, which the builder reads from the shell.
+    pub build_secrets: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +67,7 @@ pub fn service_variables(
         variables.add_env_files(service, &project.directory, host)?;
         variables.add_definitions(service, &model.root, host);
         variables.build_variables = service.peek("build").map_or_else(BTreeSet::new, build_variables);
+        variables.build_secrets = build_secrets(service, &model.root);
 
         for setting in service.children() {
             match &*setting.key {
@@ -135,6 +138,15 @@ fn build_variables(build: &YamlNode) -> BTreeSet<String> {
     let arguments = build.peek("args").into_iter().flat_map(YamlNode::children);
     let passed_on = arguments.filter(|argument| argument.is_null()).map(|argument| argument.key.to_string());
     referenced.chain(passed_on).collect()
+}
+
+fn build_secrets(service: &YamlNode, root: &YamlNode) -> BTreeSet<String> {
+    let variable_of = |item: &YamlNode| {
+        let name = item.peek("source").unwrap_or(item).text().ok()?;
+        Some(root.peek("secrets")?.peek(name)?.peek("environment")?.text().ok()?.to_owned())
+    };
+    let used = service.peek("build").and_then(|build| build.peek("secrets"));
+    used.into_iter().flat_map(YamlNode::children).filter_map(variable_of).collect()
 }
 
 fn add_indirect(

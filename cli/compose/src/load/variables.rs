@@ -77,7 +77,7 @@ impl Interpolated {
             (None, None) => self.unset.push(name.to_owned()),
             (Some('-'), None) | (Some('+'), Some(_)) => self.append(operand.as_str(), lookup, depth + 1)?,
             (Some('+'), None) => (),
-            (Some('?'), None) => return Err(format!("variable {name} is required: {}", operand.as_str())),
+            (Some('?'), None) => return Err(required_error(name, operand.as_str())),
             _ => return Err(invalid()),
         }
         Ok(())
@@ -97,6 +97,14 @@ fn closing_brace(text: &str) -> Option<usize> {
         open += i32::from(byte == b'{') - i32::from(byte == b'}');
         open == 0
     })
+}
+
+fn required_error(name: &str, reason: &str) -> String {
+    let colon = if reason.is_empty() { "" } else { ": " };
+    format!(
+        "variable {name} is required{colon}{reason}; export it, or store it with `copepod env set {name}=VALUE`. If it \
+         is stored for another project, select that with `name:` or --project-name"
+    )
 }
 
 pub fn unset_warning(names: &[&str]) -> String {

@@ -37,6 +37,8 @@ pub struct VariableJudgement {
     pub unused: BTreeSet<String>,
     /// The variables that builds use.
     pub of_builds: BTreeSet<String>,
+    /// The variables that build secrets use.
+    pub of_build_secrets: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -86,7 +88,9 @@ pub fn judge(
 
     let unused = stored.names().into_iter().filter(|name| !next.values().any(|it| reaches(stored, name, it)));
     judgement.of_builds = next.values().flat_map(|service| service.build_variables.iter().cloned()).collect();
-    judgement.unused = unused.filter(|name| !judgement.of_builds.contains(*name)).map(str::to_owned).collect();
+    judgement.of_build_secrets = next.values().flat_map(|service| service.build_secrets.iter().cloned()).collect();
+    let is_of_build = |name: &str| judgement.of_builds.contains(name) || judgement.of_build_secrets.contains(name);
+    judgement.unused = unused.filter(|name| !is_of_build(name)).map(str::to_owned).collect();
     judgement
 }
 

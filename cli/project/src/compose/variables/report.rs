@@ -80,6 +80,9 @@ impl VariableReport {
                 .warnings
                 .push(format!("a build uses {name}, so its image changes only with `copepod apply --build`"));
         }
+        for name in edited.keys().filter(|name| report.judgement.of_build_secrets.contains(*name)) {
+            report.warnings.push(format!("a build secret uses {name}, and gets it only from the shell of the build"));
+        }
         for (service, secret) in running.unrecorded.iter().filter(|(name, _)| running.long_running.contains(*name)) {
             let mut values = edited.iter().filter_map(|(name, new)| Some((name, secret.get(name)?, new)));
             let shared = &project.released_variables.values;
@@ -92,6 +95,16 @@ impl VariableReport {
             }
         }
         Ok(report)
+    }
+
+    /// Reports the build secrets that the shell does not set. A builder makes such a secret an empty file.
+    pub fn add_unset_build_secrets(&mut self, shell: &dyn Fn(&str) -> Option<String>) {
+        for name in self.judgement.of_build_secrets.iter().filter(|name| shell(name).is_none()) {
+            self.local_inputs.push(format!(
+                "{name} is not set in this shell, so its build secret is empty; export it, because build secrets come \
+                 from neither stored variables nor env files"
+            ));
+        }
     }
 
     /// Adds the report of another project.

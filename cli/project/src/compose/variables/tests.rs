@@ -28,12 +28,19 @@ struct TeamProject {
     file_warnings: Vec<String>,
     /// What the last release has announced as coming from its machine alone.
     local_inputs: String,
+    builds: bool,
 }
 
 impl TeamProject {
     fn new() -> TeamProject {
         let stored = StoredProject { name: "shop".into(), ..Default::default() };
-        TeamProject { stored, objects: Vec::new(), file_warnings: Vec::new(), local_inputs: String::new() }
+        TeamProject {
+            stored,
+            objects: Vec::new(),
+            file_warnings: Vec::new(),
+            local_inputs: String::new(),
+            builds: false,
+        }
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
@@ -97,7 +104,7 @@ impl TeamProject {
 
     fn release(&mut self, input: &ProjectInput) -> Printed {
         let settings = ConversionSettings {
-            builds: false,
+            builds: self.builds,
             pruned_set: None,
             live: &self.objects,
             image_volumes: &Default::default(),
@@ -258,6 +265,27 @@ fn a_changed_build_argument_needs_a_build() {
         let printed = team.env("API_URL=two").unwrap();
         assert_eq!(printed, "a build uses API_URL, so its image changes only with `copepod apply --build`");
     }
+}
+
+#[test]
+fn a_build_secret_comes_only_from_the_shell() {
+    // The braces close the services, and open the top-level secrets.
+    let file = "web: {build: {context: ., secrets: [key]}}}\nsecrets: {key: {environment: KEY}";
+    let mut team = TeamProject::new();
+    team.apply(file, &[]).unwrap();
+    assert_eq!(team.local_inputs, "");
+    assert_eq!(
+        team.env("KEY=stored").unwrap(),
+        "a build secret uses KEY, and gets it only from the shell of the build"
+    );
+
+    team.builds = true;
+    assert_eq!(team.apply(file, &[(".env", "KEY=stored")]).unwrap(), "");
+    assert_has(team.local_inputs.clone(), "KEY is not set in this shell");
+
+    team.apply(file, &[("shell", "KEY=exported")]).unwrap();
+    assert_eq!(team.local_inputs, "");
+    assert!(!json!(team.stored.recording).to_string().contains("exported"));
 }
 
 #[test]
