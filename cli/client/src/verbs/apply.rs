@@ -8,7 +8,7 @@ mod wait;
 
 use std::{
     io::IsTerminal,
-    sync::OnceLock,
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
@@ -19,6 +19,7 @@ use copepod_api::{
     pulled_images::TagRefresh,
     rollouts::AUTO_ROLLBACK,
 };
+use copepod_base::lock;
 use copepod_project::{
     checkout::ProjectCheckout,
     manifest::ObjectManifest,
@@ -96,7 +97,7 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     }
 
     intent.builds = true;
-    let hint = OnceLock::new();
+    let hint = Mutex::new(Some("nothing was applied; run the command again, which continues the push".to_owned()));
     let work = async {
         let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
         deploy::confirm_local_inputs(client, &variables).await?;
@@ -107,11 +108,12 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         if as_pins {
             builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         }
-        send_and_wait(&apply, &intent, &checkout, client, |notice| drop(hint.set(notice))).await
+        *lock(&hint) = None;
+        send_and_wait(&apply, &intent, &checkout, client, |notice| *lock(&hint) = Some(notice)).await
     };
     // A push handles signals, which from then on end nothing by themselves.
     let outcome = stop_on_signal().run_until_cancelled(work).await;
-    outcome.unwrap_or_else(|| Err(CliError { hint: hint.get().cloned(), ..CliError::new("interrupted") }))
+    outcome.unwrap_or_else(|| Err(CliError { hint: lock(&hint).take(), ..CliError::new("interrupted") }))
 }
 
 /// Applies the manifests. Before any wait, it calls `on_wait` with the notice for a user who interrupts the wait.
@@ -200,8 +202,9 @@ fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
 async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &Client) -> CliResult<AppliedManifests> {
     let DeployPlan { manifests, steps, .. } = plan;
     if !steps.conflicts.is_empty() {
+        let prune = if intent.prunes { "" } else { "pass --prune, or " };
         return Err(CliError::new(steps.conflicts.join("\n"))
-            .hint("nothing was changed; pass --prune, or delete the old service first"));
+            .hint(format!("nothing was changed; {prune}delete the old service first")));
     }
     let transactions = Transactions::of(client, plan).await?;
     let rolls_back = |it: &ObjectManifest| at(&it.value(), "metadata.annotations")[AUTO_ROLLBACK] == "true";

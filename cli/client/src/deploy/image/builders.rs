@@ -16,9 +16,9 @@ use futures::future;
 
 use super::{
     detached,
-    engine::{ImageEngine, TemporaryTag},
+    engine::ImageEngine,
     push::ImagePush,
-    staging::ImageStaging,
+    staging::{ImageStaging, TemporaryTag},
     unique_name,
 };
 use crate::{
@@ -164,7 +164,7 @@ impl ImageBuilder {
 
         let id_file = staging.store.dir().join("id");
         let tag = unique_name("copepod-build:build-").context("a temporary tag")?;
-        let tag = (self.engine == ImageEngine::Docker).then(|| TemporaryTag(tag));
+        let tag = (self.engine == ImageEngine::Docker).then(|| staging.temporary_tag(tag)).transpose()?;
         let _ = fs::remove_file(staging.index_path());
 
         let mut status = self.run(alike, staging, tag.as_ref(), &id_file).await?;

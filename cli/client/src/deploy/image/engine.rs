@@ -36,16 +36,6 @@ pub enum ImageEngine {
 /// The error says why an engine has no such image.
 pub type EngineLookup = Result<StoredImage, String>;
 
-/// A tag in Docker that is removed when it is dropped.
-pub struct TemporaryTag(pub String);
-
-impl Drop for TemporaryTag {
-    fn drop(&mut self) {
-        // The image keeps its other tags. After a failed build there is nothing to remove.
-        let _ = Command::new("docker").args(["rmi", "--no-prune", &self.0]).output();
-    }
-}
-
 /// A part of the output of `docker image inspect`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -113,7 +103,7 @@ impl ImageEngine {
             let inspected = inspected.filter(|it| it.repo_tags.iter().flatten().next().is_some());
             let Some(inspected) = inspected else { return Ok(None) };
 
-            _tag = Some(TemporaryTag(registry.image.clone()));
+            _tag = Some(staging.temporary_tag(registry.image.clone())?);
             if self.try_run(&["tag", &inspected.id.to_string(), &registry.image]).await.is_none() {
                 return Ok(None);
             }

@@ -17,6 +17,9 @@ const SCRIPT_INTERVAL: Duration = Duration::from_secs(5);
 
 const BAR_WIDTH: u64 = 20;
 
+/// How long no piece may arrive before the estimate of the time left is withdrawn.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PushStage {
     /// The image is being exported. Its first pieces may already be on their way.
@@ -38,6 +41,8 @@ struct PushFigures {
     waiting: u64,
     /// When the first bytes were waiting.
     began: Option<Instant>,
+    /// When the node last confirmed bytes.
+    confirmed: Option<Instant>,
 }
 
 impl PushProgress {
@@ -59,6 +64,7 @@ impl PushProgress {
         figures.waiting = figures.waiting.saturating_sub(n_bytes);
         if were_sent {
             figures.sent += n_bytes;
+            figures.confirmed = Some(Instant::now());
         }
     }
 
@@ -79,9 +85,9 @@ impl PushProgress {
             }
 
             let figures = lock(&self.0);
-            let text = figures.describe(figures.began.map(|began| began.elapsed()).unwrap_or_default(), is_terminal);
+            let text = figures.describe(Instant::now(), is_terminal);
             if is_terminal {
-                line.replace(&format!("{text}  {image}"));
+                line.replace(&format!("{text}  {}", image.rsplit('/').next().unwrap_or(image)));
             } else {
                 eprintln!("pushing {image}: {text}");
             }
@@ -90,7 +96,7 @@ impl PushProgress {
 }
 
 impl PushFigures {
-    fn describe(&self, elapsed: Duration, has_bar: bool) -> String {
+    fn describe(&self, now: Instant, has_bar: bool) -> String {
         let total = self.sent + self.waiting;
         let at_least = match self.stage {
             PushStage::Reading if total == 0 => return "reading the image".to_owned(),
@@ -107,8 +113,12 @@ impl PushFigures {
         }
         text += &format!("{:.1} of {at_least}{:.1} MB", self.sent as f64 / 1e6, total as f64 / 1e6);
 
-        if self.sent > 0 {
-            let seconds = elapsed.as_secs_f64() * self.waiting as f64 / self.sent as f64;
+        let Some(began) = self.began else { return text };
+        let silence = now - self.confirmed.unwrap_or(began);
+        if self.stage == PushStage::Sending && silence >= STALLED_AFTER {
+            text += &format!(", no progress for {}", format_seconds(silence.as_secs() as i64));
+        } else if self.sent > 0 {
+            let seconds = (now - began).as_secs_f64() * self.waiting as f64 / self.sent as f64;
             text += &format!(", {} left", format_seconds(seconds.ceil() as i64));
         }
         text
@@ -146,14 +156,24 @@ mod tests {
 
     #[test]
     fn the_time_left_follows_from_the_speed_so_far() {
-        for (stage, sent, waiting, has_bar, expected) in [
-            (PushStage::Reading, 0, 0, true, "reading the image"),
-            (PushStage::Reading, 10, 30, false, "10.0 of at least 40.0 MB, 60s left"),
-            (PushStage::Sending, 0, 200, false, "0.0 of 200.0 MB"),
-            (PushStage::Sending, 20, 180, true, "[==                  ] 20.0 of 200.0 MB, 3m left"),
+        let began = Instant::now();
+        let after = |seconds| began + Duration::from_secs(seconds);
+
+        for (stage, sent, waiting, confirmed, has_bar, expected) in [
+            (PushStage::Reading, 0, 0, 0, true, "reading the image"),
+            (PushStage::Reading, 10, 30, 0, false, "10.0 of at least 40.0 MB, 60s left"),
+            (PushStage::Sending, 0, 200, 19, false, "0.0 of 200.0 MB"),
+            (PushStage::Sending, 20, 180, 19, true, "[==                  ] 20.0 of 200.0 MB, 3m left"),
+            (PushStage::Sending, 20, 180, 0, false, "20.0 of 200.0 MB, no progress for 20s"),
         ] {
-            let figures = PushFigures { stage, sent: sent * 1_000_000, waiting: waiting * 1_000_000, began: None };
-            assert_eq!(figures.describe(Duration::from_secs(20), has_bar), expected);
+            let figures = PushFigures {
+                stage,
+                sent: sent * 1_000_000,
+                waiting: waiting * 1_000_000,
+                began: Some(began),
+                confirmed: Some(after(confirmed)),
+            };
+            assert_eq!(figures.describe(after(20), has_bar), expected);
         }
     }
 }

@@ -6,7 +6,9 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    io::{Read, Write},
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -22,8 +24,11 @@ use crate::{
     os,
 };
 
-/// A directory that has not changed for this long was left by a command that was killed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// The file that lists a command's temporary tags. It is locked while the command runs.
+const TAGS_FILE: &str = "tags";
+
+/// How long a command may take to lock a directory that it has created.
+const LOCK_TIME: Duration = Duration::from_secs(10);
 
 /// The staging directory of one command, which is removed when it is dropped.
 pub struct ImageStaging {
@@ -31,7 +36,18 @@ pub struct ImageStaging {
     /// The blobs that the cluster has, by the digest of their uncompressed content.
     in_cluster: BTreeMap<Digest, SizedBlob>,
     placeholders: Vec<PathBuf>,
+    tags: File,
     _directory: TempDir,
+}
+
+/// A tag in Docker that is removed when it is dropped.
+pub struct TemporaryTag(pub String);
+
+impl Drop for TemporaryTag {
+    fn drop(&mut self) {
+        // The image keeps its other tags. After a failed build there is nothing to remove.
+        let _ = Command::new("docker").args(["rmi", "--no-prune", &self.0]).output();
+    }
 }
 
 impl ImageStaging {
@@ -51,9 +67,19 @@ impl ImageStaging {
     }
 
     fn within(directory: TempDir, architecture: &str) -> CliResult<ImageStaging> {
+        let tags = File::create(directory.path().join(TAGS_FILE)).context(directory.path().display())?;
+        // On a file system without locks, other commands cannot lock the file either, and leave the directory alone.
+        let _ = tags.try_lock();
+
         let store = BlobStore::open(&directory.path().join("store")).context(directory.path().display())?;
         let store = store.for_architecture(architecture).without_syncs();
-        Ok(ImageStaging { store, in_cluster: BTreeMap::new(), placeholders: Vec::new(), _directory: directory })
+        Ok(ImageStaging { store, in_cluster: BTreeMap::new(), placeholders: Vec::new(), tags, _directory: directory })
+    }
+
+    /// Records a tag before it is created, so that the next push removes it if this command is killed.
+    pub fn temporary_tag(&self, tag: String) -> CliResult<TemporaryTag> {
+        writeln!(&self.tags, "{tag}").context(self.store.dir().display())?;
+        Ok(TemporaryTag(tag))
     }
 
     /// Sets what the next images must be built for.
@@ -144,13 +170,27 @@ pub fn size_in(store: &BlobStore, blob: &Digest) -> u64 {
     store.blob_path(blob).metadata().map_or(0, |metadata| metadata.len())
 }
 
+/// Removes the directories and tags of commands that were killed.
 fn remove_abandoned(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let age = entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|at| at.elapsed().ok());
-        if age.is_some_and(|age| age > ABANDONED_AFTER) {
+        if age.is_some_and(|age| age > LOCK_TIME)
+            && let Some(tags) = abandoned_tags(&entry.path())
+        {
+            tags.lines().for_each(|tag| drop(TemporaryTag(tag.to_owned())));
             let _ = fs::remove_dir_all(entry.path());
         }
     }
+}
+
+/// Returns the lines of a directory's `TAGS_FILE`, unless its command still runs.
+fn abandoned_tags(directory: &Path) -> Option<String> {
+    let mut file = File::options().read(true).append(true).create(true).open(directory.join(TAGS_FILE)).ok()?;
+    file.try_lock().ok()?;
+
+    let mut tags = String::new();
+    file.read_to_string(&mut tags).ok()?;
+    Some(tags)
 }
 
 #[cfg(test)]
@@ -159,6 +199,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_directory_is_abandoned_only_when_its_command_has_ended() {
+        let directory = TempDir::new().unwrap();
+        let path = directory.path().to_owned();
+        let staging = ImageStaging::within(directory, "amd64").unwrap();
+        std::mem::forget(staging.temporary_tag("copepod-build:build-1".to_owned()).unwrap());
+        assert_eq!(abandoned_tags(&path), None);
+
+        staging.tags.unlock().unwrap();
+        assert_eq!(abandoned_tags(&path).as_deref(), Some("copepod-build:build-1\n"));
+    }
 
     #[test]
     fn a_layer_that_the_cluster_has_in_any_compression_is_not_needed() {
