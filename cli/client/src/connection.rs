@@ -115,6 +115,7 @@ pub struct Client {
     member: Option<String>,
     /// Whether this is one of `Client::fallbacks`. Its address may be outdated, and belong to another cluster by now.
     is_fallback: bool,
+    prints_warnings: bool,
 }
 
 /// A response of the API: an object, or the `Status` of a refusal.
@@ -168,12 +169,18 @@ impl Client {
             active: Arc::default(),
             member: None,
             is_fallback: false,
+            prints_warnings: true,
         }
     }
 
     /// A client that uses its connections again.
     pub fn keeping_connections(&self) -> Client {
         Client { idle: Some(Arc::new(IdleConnections::new())), ..self.clone() }
+    }
+
+    /// A client for requests that the user has not asked for, whose warnings would only confuse.
+    pub fn without_warnings(&self) -> Client {
+        Client { prints_warnings: false, ..self.clone() }
     }
 
     /// A client whose changes the history shows under another name.
@@ -292,15 +299,23 @@ impl Client {
     async fn open(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
         let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {
-            print_warnings(&response);
+            self.print_warnings(&response);
             return Ok(Ok(ResponseReader { body: response.into_body(), held: BytesMut::new(), is_broken: false }));
         }
         let status = self.answer(response).await?.err();
         Ok(Err(status.unwrap_or_else(|| Status::internal("the server returned an error without a message"))))
     }
 
+    fn print_warnings(&self, response: &http::Response<hyper::body::Incoming>) {
+        for warning in response.headers().get_all(header::WARNING).iter().filter(|_| self.prints_warnings) {
+            let text = warning.to_str().unwrap_or_default();
+            let text = text.strip_prefix("299 - ").unwrap_or(text).trim_matches('"');
+            eprintln!("warning: {text}");
+        }
+    }
+
     async fn answer(&self, response: http::Response<hyper::body::Incoming>) -> CliResult<ObjectResult> {
-        print_warnings(&response);
+        self.print_warnings(&response);
         let code = response.status();
         let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
         let bytes = body.collect().await.map_err(|error| self.broken(&*error))?.to_bytes();
@@ -514,14 +529,6 @@ fn built<B>(request: http::request::Builder, body: B) -> CliResult<Request<B>> {
 fn status_of(code: http::StatusCode, body: &[u8]) -> Status {
     let status = serde_json::from_slice(body).ok().and_then(Status::from_value);
     status.unwrap_or_else(|| Status::new(code.as_u16(), "Unknown", String::from_utf8_lossy(body).trim()))
-}
-
-fn print_warnings(response: &http::Response<hyper::body::Incoming>) {
-    for warning in response.headers().get_all(header::WARNING) {
-        let text = warning.to_str().unwrap_or_default();
-        let text = text.strip_prefix("299 - ").unwrap_or(text).trim_matches('"');
-        eprintln!("warning: {text}");
-    }
 }
 
 /// A response body, read piece by piece.

@@ -19,27 +19,30 @@ pub fn terminal_size() -> Option<(usize, usize)> {
 }
 
 /// Prints a table whose first row is the header.
-pub fn print_table<const N: usize>(rows: &[[String; N]]) {
+pub fn print_table(rows: &[impl AsRef<[String]>]) {
     let width = terminal_size().map_or(usize::MAX, |(columns, _)| columns);
     fitted_table(rows, width).iter().for_each(|line| println!("{line}"));
 }
 
 /// Returns the lines of a table whose first row is the header. If it is too wide, the cells of its last columns go
-/// below their rows, so those should be the ones that need no heading.
-pub fn fitted_table<const N: usize>(rows: &[[String; N]], width: usize) -> Vec<String> {
+/// below their rows, each with its heading.
+pub fn fitted_table(rows: &[impl AsRef<[String]>], width: usize) -> Vec<String> {
+    let rows = Vec::from_iter(rows.iter().map(AsRef::as_ref));
+    let header = rows.first().copied().unwrap_or_default();
     let with_columns = |count: usize| table(&Vec::from_iter(rows.iter().map(|row| &row[..count])));
     let fits = |count: &usize| with_columns(*count).lines().all(|line| line.chars().count() <= width);
-    let n_columns = (1..=N).rfind(fits).unwrap_or(1);
+    let n_columns = (1..=header.len()).rfind(fits).unwrap_or(1);
 
     let mut lines = Vec::new();
-    for (index, (line, row)) in with_columns(n_columns).lines().zip(rows).enumerate() {
+    for (index, (line, row)) in with_columns(n_columns).lines().zip(rows.iter().copied()).enumerate() {
         if !line.is_empty() {
             lines.push(line.to_owned());
         }
 
-        let rest = Vec::from_iter(row[n_columns..].iter().map(String::as_str).filter(|cell| !["", "-"].contains(cell)));
-        if index > 0 && !rest.is_empty() {
-            lines.extend(wrapped(&format!("  {}", rest.join("   ")), 4, width));
+        for (heading, cell) in header.iter().zip(row).skip(n_columns) {
+            if index > 0 && !["", "-"].contains(&cell.as_str()) {
+                lines.extend(wrapped(&format!("  {heading}: {cell}"), 4, width));
+            }
         }
     }
     lines
@@ -88,10 +91,11 @@ mod tests {
         let expected = [
             "SERVICE   STATE",
             "web       Running",
-            "  example.org/shop/web:1.4   80->80/tcp",
+            "  IMAGE: example.org/shop/web:1.4",
+            "  PORTS: 80->80/tcp",
             "db        Stopped",
-            "  postgres:17",
-            "  a second line",
+            "  IMAGE: postgres:17",
+            "  PORTS: a second line",
         ];
         assert_eq!(fitted_table(&rows, 40), expected);
     }

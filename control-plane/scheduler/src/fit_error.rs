@@ -141,10 +141,9 @@ impl FilterReason<'_> {
             FilterReason::TooManyPods => format!("it has {} of {} pods", used.pods, capacity.pods),
             FilterReason::Insufficient(SHARED_GPU) => "it has no CDI file for a GPU".to_owned(),
             FilterReason::Insufficient(name) => {
-                let write = |amount| quantity(name, amount);
                 let (ask, used, capacity) = (requests.of(name), used.of(name), capacity.of(name));
-                let free = write(capacity.saturating_sub(used).max(0));
-                format!("needs {} {name}, {free} free of {}", write(ask), write(capacity))
+                let free = room(name, capacity.saturating_sub(used).max(0));
+                format!("needs {} {name}, {free} free of {}", quantity(name, ask), room(name, capacity))
             }
             FilterReason::Port(port) => format!("its port {}/{} is in use", port.port, port.protocol),
             FilterReason::MissingTopologyLabel(key) => format!("it has no label {key}"),
@@ -235,6 +234,13 @@ pub fn quantity(resource: &str, amount: i64) -> Quantity {
         _ if resource.starts_with(HUGE_PAGES) => Quantity::from_bytes(amount),
         _ => Quantity::from_value(amount),
     }
+}
+
+/// An amount that a node has. Machines report their sizes in odd kibibytes, so these are rounded down to mebibytes.
+pub fn room(resource: &str, amount: i64) -> Quantity {
+    const MIB: i64 = 1 << 20;
+    let is_rounded = matches!(resource, "memory" | "ephemeral-storage") && amount > MIB;
+    quantity(resource, if is_rounded { amount / MIB * MIB } else { amount })
 }
 
 /// Where the advice begins.

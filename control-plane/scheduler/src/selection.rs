@@ -303,7 +303,7 @@ pub fn explain(table: &NodeTable, view: &View, shape: &PodShape) -> Plan {
     }
     lines[0] = format!("{n_fit} of {} nodes fit", table.count());
     if let Some((name, free, Reverse(row))) = roomiest.filter(|(_, free, _)| *free > 0) {
-        let (free, node) = (fit_error::quantity(name, free), table.name(row));
+        let (free, node) = (fit_error::room(name, free), table.name(row));
         plan.cures.retain(|cure| Some(cure.as_str()) != cure_of(&FilterReason::Insufficient(name)));
         let setting = if is_of_compose { "reservation" } else { "request" };
         plan.advise(format!("lower the {name} {setting} to {free} or less to fit on {node}, or add a node"));

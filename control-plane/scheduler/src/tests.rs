@@ -411,6 +411,13 @@ fn a_port_has_one_user() {
 }
 
 #[test]
+fn the_memory_of_a_node_is_shown_in_mebibytes() {
+    use crate::fit_error::room;
+    assert_eq!(room("memory", 24_577_744 << 10).to_string(), "24001Mi");
+    assert_eq!(room("memory", 512 << 10).to_string(), "512Ki");
+}
+
+#[test]
 fn huge_pages_are_bytes_and_have_their_own_cure() {
     use crate::fit_error::{FilterReason, quantity};
     assert_eq!(quantity("hugepages-2Mi", 100 << 30).to_string(), "100Gi");

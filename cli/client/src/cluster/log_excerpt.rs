@@ -22,6 +22,7 @@ pub async fn read(
 ) -> Option<Vec<String>> {
     let container = container.map(str::to_owned);
     let params = LogParams { container, previous, tail_lines: Some(SEARCHED_LINES), ..LogParams::default() };
+    let client = client.without_warnings();
     let mut log = client.api::<Pod>(namespace).logs(pod, &params, &[]).await.ok()?.ok()?;
     let mut lines = Vec::new();
     while let Some(line) = log.line().await {

@@ -49,9 +49,10 @@ struct ListedService {
 pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
     let PsArgs { selection, output, .. } = args;
     let client = &client.keeping_connections();
-    let listed = select(&selection, client, namespace).await?;
+    let project = selection.project(client, namespace).await?;
+    let listed = select(&selection, project.as_deref(), client, namespace).await?;
     if listed.is_empty() && output.is_none() {
-        eprintln!("no services found in namespace {namespace}");
+        eprintln!("{}", no_services(project.as_deref(), namespace));
         return Ok(());
     }
 
@@ -123,11 +124,25 @@ impl ListedService {
     }
 }
 
-async fn select(selection: &ServiceSelection, client: &Client, namespace: &str) -> CliResult<Vec<ListedService>> {
-    let project = selection.project(client, namespace).await?;
+fn no_services(project: Option<&str>, namespace: &str) -> String {
+    match project {
+        Some(project) => format!(
+            "project {project} has no services in namespace {namespace}; `copepod status -n {namespace}` lists the \
+             projects there, and --project-name selects one"
+        ),
+        None => format!("no services found in namespace {namespace}"),
+    }
+}
+
+async fn select(
+    selection: &ServiceSelection,
+    project: Option<&str>,
+    client: &Client,
+    namespace: &str,
+) -> CliResult<Vec<ListedService>> {
     if selection.names.is_empty() {
         let mut all = ServiceWorkload::all(client, namespace).await?;
-        all.retain(|workload| project.is_none() || workload.project() == project);
+        all.retain(|workload| project.is_none() || workload.project().as_deref() == project);
         return Ok(all.into_iter().flat_map(ListedService::all_of).collect());
     }
 
@@ -135,7 +150,7 @@ async fn select(selection: &ServiceSelection, client: &Client, namespace: &str) 
     for name in &selection.names {
         let (kind, object, container) = targets::service(client, namespace, name).await?;
         let workload = ServiceWorkload { kind, object };
-        workload.check_project(name, project.as_deref(), namespace)?;
+        workload.check_project(name, project, namespace)?;
 
         for service in ListedService::all_of(workload) {
             let is_same = |other: &ListedService| {
@@ -272,5 +287,11 @@ mod tests {
         for (service, expected) in [("vpn", "Running"), ("web", "ErrImagePull"), ("setup", "Completed")] {
             assert_eq!(state(&json!({"spec": {"replicas": 1}}), &[&with_only(&pod, Some(service))]), expected);
         }
+    }
+
+    #[test]
+    fn an_empty_list_reports_the_project_that_was_looked_for() {
+        assert!(no_services(Some("shop"), "other").starts_with("project shop has no services in namespace other;"));
+        assert_eq!(no_services(None, "other"), "no services found in namespace other");
     }
 }

@@ -21,7 +21,8 @@ use crate::{
     connection::Client,
     deploy::{self, gather, releases},
     error::{CliError, CliResult},
-    output::{plain, table},
+    output::plain,
+    width::print_table,
 };
 
 /// How much of a commit or a digest is shown.
@@ -92,7 +93,7 @@ pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliRes
         rows.extend(history.all().iter().map(|release| row(history, release, *has_moved)));
     }
     let first_column = usize::from(!args.all_namespaces);
-    print!("{}", plain(&table(&rows.iter().map(|row| &row[first_column..]).collect::<Vec<_>>())));
+    print_table(&Vec::from_iter(rows.iter().map(|row| &row[first_column..])));
     histories.iter().flat_map(|(history, _)| remarks(history)).for_each(|remark| eprintln!("{}", plain(&remark)));
     Ok(())
 }

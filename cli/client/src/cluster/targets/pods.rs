@@ -127,8 +127,9 @@ async fn choose(what: &str, client: &Client, namespace: &str) -> CliResult<Strin
     let chosen = staying.or(running().next()).or(pods.first());
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
     let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")).caused_by(FailureCause::NoPods))?;
-    if pods.len() > 1 {
-        eprintln!("{what} has {} pods; using {name}", pods.len());
+    let n_staying = pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).count();
+    if n_staying > 1 {
+        eprintln!("{what} has {n_staying} pods; using {name}");
     }
     Ok(name.to_owned())
 }

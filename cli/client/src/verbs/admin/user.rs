@@ -17,7 +17,8 @@ use crate::{
     connection::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, known_servers},
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
-    output::{list, printable, table, text, time},
+    output::{list, printable, text, time},
+    width::print_table,
 };
 
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -390,7 +391,7 @@ async fn list_users(client: &Client) -> CliResult {
             rows.push([name, groups, &roles, "<none>", "-", "-", "-"].map(str::to_owned));
         }
     }
-    print!("{}", table(&rows));
+    print_table(&rows);
 
     for user in &users {
         let name = text(&user["metadata"]["name"]);
