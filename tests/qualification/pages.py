@@ -44,6 +44,24 @@ class Headline:
 
 HEADLINES = [
     Headline(
+        "builds",
+        "edit, containerd store",
+        "From an edit to a healthy container, with an image of 500 MB",
+        peer="A registry and Swarm on {head[3]}: {row[3]}",
+    ),
+    Headline(
+        "builds",
+        "edit, classic store",
+        "The same with Docker's classic image store",
+        peer="A registry and Swarm on {head[3]}: {row[3]}",
+    ),
+    Headline(
+        "builds",
+        "first deploy at 20 Mbit/s, containerd store",
+        "The first deploy of that image, at 20 Mbit/s",
+        peer="Push and pull with {head[3]}: {row[3]}",
+    ),
+    Headline(
         "waits",
         "first deploy with checks",
         "Start five services with health checks",

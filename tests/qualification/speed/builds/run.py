@@ -31,6 +31,9 @@ SLOW_LINK = Slowness(bits_per_second=20e6, round_trip_seconds=0.1)
 # How long both sides may clean up after one step before the next is timed.
 SETTLE_SECONDS = 1
 
+# An edit takes only seconds, and its time varies by as much as the goals allow.
+EDITS_PER_ROUND = 3
+
 Rounds = list[Figures]
 
 
@@ -109,6 +112,10 @@ def timed(command: Callable[[], object], uplink: Link | None = None) -> Figures:
     return figures
 
 
+def with_rounds(context: Context, rounds: int) -> Context:
+    return replace(context, effort=replace(context.effort, rounds=rounds))
+
+
 def timed_deploy(side: CopepodDeploys, checkout: Checkout) -> Figures:
     figures = timed(lambda: side.deploy(checkout), side.link)
     side.check(checkout)
@@ -139,7 +146,7 @@ def first_deploy(laptop: Laptop, title: str, slowness: Slowness | None) -> Compa
 
     # The link decides the time, so one round is enough.
     rounds = 1 if slowness else context.effort.rounds
-    own, peer = in_turn(replace(context, effort=replace(context.effort, rounds=rounds)), of_copepod, of_registry)
+    own, peer = in_turn(with_rounds(context, rounds), of_copepod, of_registry)
     return Comparison(title, "push and pull", own, peer, 1)
 
 
@@ -177,7 +184,7 @@ def edits(laptop: Laptop) -> list[Comparison]:
             return timed(lambda: sides.compose_up(daemon, one))
 
         own, in_swarm, in_compose, with_large, with_three, from_apart = in_turn(
-            context,
+            with_rounds(context, context.effort.rounds * EDITS_PER_ROUND),
             lambda: of_copepod(near, one),
             of_swarm,
             of_compose,
