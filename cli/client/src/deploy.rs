@@ -86,7 +86,7 @@ pub async fn confirm_local_inputs(client: &Client, report: &VariableReport) -> C
     }
 
     let cluster = client.cluster().await.to_string();
-    let question = task::blocking("question", move || terminal::confirm(cluster, "deploy these local settings?"));
+    let question = task::blocking("question", move || terminal::confirm(cluster, "deploy anyway?"));
     if !question.await.context("failed to read the answer")?? {
         return Err(CliError::new("nothing was changed"));
     }

@@ -97,7 +97,8 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     }
 
     intent.builds = true;
-    let hint = Mutex::new(Some("nothing was applied; run the command again, which continues the push".to_owned()));
+    let hint =
+        Mutex::new(Some("nothing was applied; run the command again, which reuses what was uploaded".to_owned()));
     let work = async {
         let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
         deploy::confirm_local_inputs(client, &variables).await?;

@@ -102,8 +102,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 fn required_error(name: &str, reason: &str) -> String {
     let colon = if reason.is_empty() { "" } else { ": " };
     format!(
-        "variable {name} is required{colon}{reason}; export it, or store it with `copepod env set {name}=VALUE`. If it \
-         is stored for another project, select that with `name:` or --project-name"
+        "variable {name} is required{colon}{reason}; store it with `copepod env set` for this project and namespace"
     )
 }
 

@@ -61,7 +61,7 @@ pub(super) fn all(
             {
                 application.urls.push(url.clone());
                 // `status` shows only the first, which should be the root of a site.
-                application.urls.sort_by_key(|url| url.matches('/').count());
+                application.urls.sort_by_key(|url| (!url.contains("://"), url.matches('/').count()));
             }
             owners.entry(entrance.object.key.clone()).or_insert(id);
         }

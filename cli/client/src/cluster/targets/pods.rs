@@ -128,8 +128,9 @@ async fn choose(what: &str, client: &Client, namespace: &str) -> CliResult<Strin
     let name = chosen.and_then(|pod| pod["metadata"]["name"].as_str());
     let name = name.ok_or_else(|| CliError::new(format!("{what} has no pods")).caused_by(FailureCause::NoPods))?;
     let n_staying = pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).count();
-    if n_staying > 1 {
-        eprintln!("{what} has {n_staying} pods; using {name}");
+    let n_candidates = if staying.is_some() { n_staying } else { pods.len() };
+    if n_candidates > 1 {
+        eprintln!("{what} has {n_candidates} pods; using {name}");
     }
     Ok(name.to_owned())
 }

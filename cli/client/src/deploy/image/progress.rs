@@ -18,7 +18,7 @@ const SCRIPT_INTERVAL: Duration = Duration::from_secs(5);
 const BAR_WIDTH: u64 = 20;
 
 /// How long no piece may arrive before the estimate of the time left is withdrawn.
-const STALLED_AFTER: Duration = Duration::from_secs(20);
+const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PushStage {
@@ -41,7 +41,7 @@ struct PushFigures {
     waiting: u64,
     /// When the first bytes were waiting.
     began: Option<Instant>,
-    /// When the node last confirmed bytes.
+    /// When the node last confirmed bytes, or when bytes began to wait again.
     confirmed: Option<Instant>,
 }
 
@@ -54,6 +54,9 @@ impl PushProgress {
 
     pub fn add_waiting(&self, n_bytes: u64) {
         let mut figures = lock(&self.0);
+        if figures.waiting == 0 {
+            figures.confirmed = Some(Instant::now());
+        }
         figures.waiting += n_bytes;
         figures.began.get_or_insert_with(Instant::now);
     }
@@ -115,7 +118,7 @@ impl PushFigures {
 
         let Some(began) = self.began else { return text };
         let silence = now - self.confirmed.unwrap_or(began);
-        if self.stage == PushStage::Sending && silence >= STALLED_AFTER {
+        if self.waiting > 0 && silence >= STALLED_AFTER {
             text += &format!(", no progress for {}", format_seconds(silence.as_secs() as i64));
         } else if self.sent > 0 {
             let seconds = (now - began).as_secs_f64() * self.waiting as f64 / self.sent as f64;
@@ -161,10 +164,10 @@ mod tests {
 
         for (stage, sent, waiting, confirmed, has_bar, expected) in [
             (PushStage::Reading, 0, 0, 0, true, "reading the image"),
-            (PushStage::Reading, 10, 30, 0, false, "10.0 of at least 40.0 MB, 60s left"),
-            (PushStage::Sending, 0, 200, 19, false, "0.0 of 200.0 MB"),
-            (PushStage::Sending, 20, 180, 19, true, "[==                  ] 20.0 of 200.0 MB, 3m left"),
-            (PushStage::Sending, 20, 180, 0, false, "20.0 of 200.0 MB, no progress for 20s"),
+            (PushStage::Reading, 30, 30, 59, false, "30.0 of at least 60.0 MB, 60s left"),
+            (PushStage::Sending, 0, 200, 59, false, "0.0 of 200.0 MB"),
+            (PushStage::Sending, 20, 180, 59, true, "[==                  ] 20.0 of 200.0 MB, 9m left"),
+            (PushStage::Reading, 20, 10, 0, false, "20.0 of at least 30.0 MB, no progress for 60s"),
         ] {
             let figures = PushFigures {
                 stage,
@@ -173,7 +176,7 @@ mod tests {
                 began: Some(began),
                 confirmed: Some(after(confirmed)),
             };
-            assert_eq!(figures.describe(after(20), has_bar), expected);
+            assert_eq!(figures.describe(after(60), has_bar), expected);
         }
     }
 }

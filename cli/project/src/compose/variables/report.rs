@@ -80,7 +80,8 @@ impl VariableReport {
                 .warnings
                 .push(format!("a build uses {name}, so its image changes only with `copepod apply --build`"));
         }
-        for name in edited.keys().filter(|name| report.judgement.of_build_secrets.contains(*name)) {
+        let stored_names = edited.iter().filter_map(|(name, new)| new.as_ref().and(Some(name)));
+        for name in stored_names.filter(|name| report.judgement.of_build_secrets.contains(*name)) {
             report.warnings.push(format!("a build secret uses {name}, and gets it only from the shell of the build"));
         }
         for (service, secret) in running.unrecorded.iter().filter(|(name, _)| running.long_running.contains(*name)) {

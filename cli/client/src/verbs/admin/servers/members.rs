@@ -15,16 +15,15 @@ use crate::{
 /// How long a change waits for a leader.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Removes a server. `consequence` ends the line that reports it, unless the server cannot learn of its removal.
+/// Removes a server. `consequence` ends the line that reports it.
 pub async fn remove(client: &Client, name: &str, consequence: &str) -> CliResult {
     // This comes first because the client may be connected to the server that it removes.
-    let states = voter_states(client, name).await;
-    let is_unreachable = matches!(states, Some((VoterState::Unreachable, _)));
+    let remaining = remaining_voters(client, name).await;
 
     change(client, name, "remove").await?;
-    println!("server/{name} removed; {}", if is_unreachable { "it is not reachable" } else { consequence });
+    println!("server/{name} removed; {consequence}");
 
-    if let Some((_, voters)) = states.filter(|(_, voters)| quorum::is_fragile(voters)) {
+    if let Some(voters) = remaining.filter(|voters| quorum::is_fragile(voters)) {
         eprintln!("warning: {}; repair or add a server", quorum::describe(&voters));
     }
 
@@ -37,14 +36,13 @@ pub async fn transfer(client: &Client, name: &str) -> CliResult {
     Ok(())
 }
 
-/// Returns the states of `removed` and of the other voters, or `None` if that is no voter or the members are unknown.
-async fn voter_states(client: &Client, removed: &str) -> Option<(VoterState, Vec<VoterState>)> {
-    let members = quorum::voting_members(client).await.ok()?;
-    let index = members.iter().position(|member| member["name"] == removed)?;
+/// Returns the states of the voters other than `removed`, or `None` if that is no voter or the members are unknown.
+async fn remaining_voters(client: &Client, removed: &str) -> Option<Vec<VoterState>> {
+    let mut members = quorum::voting_members(client).await.ok()?;
+    members.remove(members.iter().position(|member| member["name"] == removed)?);
 
     let answers = quorum::ask_members(client, &members).await;
-    let mut states = Vec::from_iter(answers.iter().map(|answer| VoterState::of(answer.as_ref())));
-    Some((states.remove(index), states))
+    Some(answers.iter().map(|answer| VoterState::of(answer.as_ref())).collect())
 }
 
 /// Sends a change to the leader. It is sent again only after a server has answered that it did not complete it.
