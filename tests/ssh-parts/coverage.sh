@@ -42,7 +42,8 @@ stop() {
 }
 
 check_coverage() {
-    sort -o all-commands all-commands
+    # The help lists the common commands twice.
+    sort -u -o all-commands all-commands
     sort -u covered-commands | diff all-commands - > said ||
         fail "tests/ssh-parts/commands.sh must run or exempt each command marked <, and the help has none marked >"
 }
