@@ -157,6 +157,9 @@ fn require_leader(store: &dyn ClusterStore, what: &str) -> Result<(), Status> {
 }
 
 #[cfg(test)]
+pub(crate) use tests::Cluster;
+
+#[cfg(test)]
 mod tests {
     use std::{
         collections::BTreeMap,
@@ -177,7 +180,7 @@ mod tests {
     use super::*;
 
     /// A leader that takes patches of Secrets, and takes every token for known.
-    struct Cluster {
+    pub(crate) struct Cluster {
         view: Mutex<View>,
         authority: CertificateAuthority,
         leader: LeaderLocation,
@@ -249,12 +252,12 @@ mod tests {
         }
 
         fn servers(&self) -> Vec<String> {
-            Vec::new()
+            vec!["s1:6443".to_owned(), "s2:6443".to_owned()]
         }
     }
 
     impl Cluster {
-        fn new() -> Cluster {
+        pub(crate) fn new() -> Cluster {
             let authority = CertificateAuthority::create(Timestamp::now()).unwrap();
             Cluster { view: Mutex::default(), authority, leader: LeaderLocation::Here }
         }

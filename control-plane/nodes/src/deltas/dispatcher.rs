@@ -10,7 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use copepod_api::{
     Resource, Revision,
     pushed_images::PUSHED_IMAGES,
@@ -190,11 +189,15 @@ impl Dispatcher {
     fn welcome_to(&mut self, sessions: &[Arc<HubSession>], view: &View, since: Option<&[WatchEvent]>) {
         let names: Vec<SharedNodeName> = sessions.iter().map(|session| session.node.clone()).collect();
         let deltas = self.board.welcome(&names, view, since);
+        // `welcome_all` has not reached these sessions while they were waiting, and the servers may have changed.
+        let welcome = to_node::Message::Welcome(welcome(&self.hub, &*self.issuer));
         for (session, delta) in sessions.iter().zip(deltas) {
             self.sessions.insert(session.node.clone(), session.clone());
             self.leaving.begin(&session.node, view);
             self.hub.expect_acknowledgement(session, view.revision());
-            self.send_all(session, &delta);
+
+            let parts = delta.into_iter().map(to_node::Message::Delta);
+            self.send(session, std::iter::once(welcome.clone()).chain(parts).collect());
         }
     }
 
@@ -263,11 +266,7 @@ impl Dispatcher {
         if told.data_path {
             self.hub.expect_acknowledgement(&session, self.board.told());
         }
-        self.send_all(&session, &told.delta);
-    }
-
-    fn send_all(&mut self, session: &Arc<HubSession>, delta: &[Bytes]) {
-        self.send(session, delta.iter().cloned().map(to_node::Message::Delta).collect());
+        self.send(&session, told.delta.iter().cloned().map(to_node::Message::Delta).collect());
     }
 
     /// Puts messages into a session's queue. If the queue is full, the session is synced again once it has room; if
@@ -334,4 +333,25 @@ pub fn welcome(hub: &NodeHub, issuer: &dyn CredentialIssuer) -> Welcome {
 fn is_about_servers(event: &WatchEvent) -> bool {
     let key = &event.object.key;
     key.resource == ENDPOINT_SLICES && key.namespace() == "default" && key.name() == "kubernetes"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::certificates::join::Cluster;
+
+    #[tokio::test]
+    async fn a_session_learns_of_the_servers_that_joined_while_it_was_waiting() {
+        let cluster = Arc::new(Cluster::new());
+        let hub = NodeHub::new();
+        let mut dispatcher = Dispatcher::new(cluster.clone(), hub.clone(), cluster);
+        let (outbox, mut sent) = tokio::sync::mpsc::channel(4);
+        let session = hub.open("n1", outbox);
+
+        dispatcher.welcome_all();
+        dispatcher.welcome(vec![SyncRequest { session, from: Revision::ZERO }]).await;
+
+        let messages = sent.try_recv().unwrap();
+        assert!(matches!(&messages[0], to_node::Message::Welcome(it) if it.servers == ["s1:6443", "s2:6443"]));
+    }
 }

@@ -114,7 +114,7 @@ impl OrdinaryUser {
                 && pods.iter().all(|pod| pod["status"]["containerStatuses"][0]["ready"] == true)
                 && pods.iter().all(|pod| pod["spec"]["nodeName"] != avoided)
         });
-        assert!(is_done, "{}", text(&self.run("get pods -o wide")));
+        assert!(is_done, "{}{}", text(&self.run("get pods -o wide")), text(&self.run("status")));
     }
 }
 
