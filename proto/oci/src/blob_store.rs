@@ -15,14 +15,11 @@ use std::{
 use copepod_base::{os, sync_parent};
 
 use crate::{
-    Digest, ImageError, Platform, StoredImage,
+    Digest, ImageError, Platform, SizedBlob, StoredImage,
     digest::Hasher,
     image::assemble,
     manifest::{Configuration, DOCUMENT_BYTES_MAX, ManifestOrIndex, architecture},
 };
-
-/// A blob and its size.
-pub type SizedBlob = (Digest, u64);
 
 /// Cheap to clone; any number of processes may open one directory.
 #[derive(Clone, Debug)]

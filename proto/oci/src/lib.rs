@@ -11,11 +11,11 @@ mod import;
 pub mod manifest;
 pub mod reference;
 
-pub use blob_store::{BlobStore, SizedBlob};
+pub use blob_store::BlobStore;
 pub use compression::{compress_piece, decompress, decompress_piece};
 pub use digest::Digest;
 pub use error::ImageError;
 pub use image::{ImageRunConfig, Layer, StoredImage};
 pub use import::NamedImages;
-pub use manifest::Platform;
+pub use manifest::{Platform, SizedBlob};
 pub use reference::Reference;

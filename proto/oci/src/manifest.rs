@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::{Digest, ImageError, SizedBlob};
+use crate::{Digest, ImageError};
+
+/// A blob and its size.
+pub type SizedBlob = (Digest, u64);
 
 /// Registries refuse manifests above four megabytes. A configuration also holds a history and labels.
 pub const DOCUMENT_BYTES_MAX: u64 = 8 << 20;

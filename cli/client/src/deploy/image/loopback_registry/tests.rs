@@ -1,3 +1,5 @@
+//! Sends requests to the loopback registry as an engine or a stranger would.
+
 use std::sync::mpsc;
 
 use http_body_util::Full;
