@@ -51,7 +51,8 @@ fn read_implied(layer: &Path) -> io::Result<BTreeSet<PathBuf>> {
 /// the uppermost; `shown` maps an id of the image to the id in this root.
 pub(crate) fn restore_attributes(layers: &[PathBuf], root: &Path, shown: impl Fn(u32) -> u32) -> io::Result<()> {
     let implied = layers.iter().map(|layer| read_implied(layer)).collect::<io::Result<Vec<_>>>()?;
-    let all: BTreeSet<&PathBuf> = implied.iter().flatten().collect();
+    // No layer below the lowest can define its directories, and a base image may imply thousands.
+    let all: BTreeSet<&PathBuf> = implied.iter().rev().skip(1).flatten().collect();
     if all.is_empty() {
         return Ok(());
     }

@@ -43,6 +43,7 @@ use copepod_settings::ImageRetention;
 
 use crate::{
     Digest, ImageError, Layer, Store, StoredImage,
+    layer::read_ahead::read_ahead,
     store::{
         garbage_collection::{name, remove_file, repository_of},
         layers::{is_whole, unpack_once},
@@ -393,12 +394,14 @@ impl PushedBlobs {
 
             let damaged = |error: io::Error| ImageError::Malformed(format!("layer {}: {error}", layer.blob));
             let file = BufReader::with_capacity(128 << 10, self.open(namespace, &layer.blob)?);
-            let mut archive = HashingReader::new(decompress(file).map_err(damaged)?.take(left + 1));
-            let n_bytes = io::copy(&mut archive, &mut io::sink()).map_err(damaged)?;
+            let (n_bytes, found) = read_ahead(
+                || Ok(decompress(file)?.take(left + 1)),
+                |mut archive| io::copy(&mut archive, &mut io::sink()),
+            );
+            let n_bytes = n_bytes.map_err(damaged)?;
             left = left.checked_sub(n_bytes).ok_or_else(|| {
                 ImageError::NoRoom(format!("the image unpacks to more than {} MiB", self.limits.unpacked_bytes >> 20))
             })?;
-            let found = archive.hasher.digest();
             if found != layer.diff_id {
                 let (blob, stated) = (&layer.blob, &layer.diff_id);
                 return Err(ImageError::Malformed(format!(
