@@ -311,7 +311,7 @@ fn mistakes_are_named_with_their_lines() {
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
         ("user: '${UNSET:?who}'", "", ":2: user: variable UNSET is required: who"),
-        ("user: '${UNSET:?}'", "", "UNSET is required; store it with `copepod env set`"),
+        ("user: '${UNSET:?}'", "", "UNSET is required; export it, or store it with `copepod env set`"),
         ("env_file: a", "== a\nA=1\nB='open", "a:2: B: unterminated quote '"),
         ("secrets: [a]", "secrets: {a: {file: none}}", ":3: file: file /shop/none not found"),
         ("depends_on: [b]", "  b: {image: b, profiles: [x]}", ":2: b: service b is not enabled"),

@@ -102,7 +102,8 @@ fn closing_brace(text: &str) -> Option<usize> {
 fn required_error(name: &str, reason: &str) -> String {
     let colon = if reason.is_empty() { "" } else { ": " };
     format!(
-        "variable {name} is required{colon}{reason}; store it with `copepod env set` for this project and namespace"
+        "variable {name} is required{colon}{reason}; export it, or store it with `copepod env set` for this project \
+         and namespace"
     )
 }
 

@@ -78,6 +78,6 @@ fn server_remove_warns_about_a_fragile_quorum() {
     cluster.until("all servers vote", || cluster.ok(&["server", "list"]).contains("3 of 3 voting servers"));
 
     let (output, warnings) = run(&cluster, "server remove s3");
-    assert_eq!(output, "server/s3 removed; it shuts down, and you can delete its data directory\n");
+    assert_eq!(output, "server/s3 removed; it shuts down if it is running, and you can delete its data directory\n");
     assert!(warnings.starts_with("warning: ") && warnings.contains(" of 2 voting servers "), "{warnings}");
 }

@@ -30,7 +30,8 @@ pub async fn run(client: &Client, command: MemberCommand) -> CliResult {
     match command {
         MemberCommand::List => list::run(client).await,
         MemberCommand::Remove { name } => {
-            members::remove(client, &name, "it shuts down, and you can delete its data directory").await
+            members::remove(client, &name, "it shuts down if it is running, and you can delete its data directory")
+                .await
         }
         MemberCommand::Transfer { name } => members::transfer(client, &name).await,
     }
