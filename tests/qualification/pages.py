@@ -88,6 +88,9 @@ HEADLINES = [
     Headline("api", "GET of different objects", "Read objects, 64 at a time"),
 ]
 
+# These parts also fail if they only miss a goal, which leaves their figures valid. Other failures leave no table.
+PARTS_WITH_GOALS = ("builds",)
+
 # The parts in the manual's compatibility table, with what they test. Their results have a line from `part.passed_of`.
 SUITES = {
     "conformance": ("Kubernetes 1.36 conformance", "all tests"),
@@ -124,7 +127,8 @@ def table_rows(text: str) -> Iterator[tuple[list[str], list[str]]]:
 
 
 def headline_cells(headline: Headline, outcome: Outcome) -> list[str]:
-    if outcome.state != "passed":
+    has_only_missed_goals = headline.part in PARTS_WITH_GOALS and any(table_rows(outcome.text))
+    if outcome.state != "passed" and not has_only_missed_goals:
         return [f"`{headline.part}`: {headline.row}", "failed", "–"]
 
     for head, row in table_rows(outcome.text):

@@ -60,6 +60,14 @@ class Pages(unittest.TestCase):
         aborted = Outcome("1.0", "failed", "It did not run to its end.")
         self.assertTrue(pages.compatibility({"ecosystem": aborted}).endswith("| failed | 1.0 |"))
 
+    def test_a_missed_goal_does_not_hide_figures(self) -> None:
+        headline = pages.Headline("builds", "edit", "An edit")
+        slow = Outcome("1.0", "failed", table(["Work", "Copepod", "Peer"], [["edit", "3 s", "2 s"]]))
+        self.assertEqual(pages.headline_cells(headline, slow), ["An edit", "3 s", "Peer: 2 s"])
+
+        aborted = Outcome("1.0", "failed", "It did not run to its end.")
+        self.assertEqual(pages.headline_cells(headline, aborted)[1], "failed")
+
     def test_the_manual_shows_the_recorded_results(self) -> None:
         results = pages.RESULTS.read_text()
         self.assertEqual(pages.with_results(results, {}), results)
