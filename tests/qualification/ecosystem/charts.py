@@ -9,6 +9,7 @@ from qualification.ecosystem.program import Program, Site, expect, ingress, requ
 
 PATH = "--env=PATH=/usr/local/bin:/usr/bin"
 HUB_TOKEN = "token-of-the-qualification"
+VAULT_IDLE_SECONDS = 90
 
 
 def image(site: Site) -> dict[str, str]:
@@ -115,6 +116,9 @@ def install_vault(site: Site) -> None:
 
 def vault(site: Site, word: str) -> None:
     """The Service `vault-active` selects a label that Vault gives its own pod."""
+    # Vault never gives up a busy connection to a server that is switched off, but it closes an idle one.
+    time.sleep(VAULT_IDLE_SECONDS + 5)
+
     site.copepod("create", "serviceaccount", word)
     login = json.dumps({"role": "pods", "jwt": site.copepod("create", "token", word).strip()})
     url = "http://vault-active.vault:8200/v1/auth/kubernetes/login"
