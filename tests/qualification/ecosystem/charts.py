@@ -9,6 +9,7 @@ from qualification.ecosystem.program import Program, Site, expect, ingress, requ
 
 PATH = "--env=PATH=/usr/local/bin:/usr/bin"
 HUB_TOKEN = "token-of-the-qualification"
+# After this time, Vault closes an idle connection to the API.
 VAULT_IDLE_SECONDS = 90
 
 
@@ -116,7 +117,7 @@ def install_vault(site: Site) -> None:
 
 def vault(site: Site, word: str) -> None:
     """The Service `vault-active` selects a label that Vault gives its own pod."""
-    # Vault never gives up a busy connection to a server that is switched off, but it closes an idle one.
+    # If the connection of the last login leads to a server that is now off, Vault would retransmit on it for minutes.
     time.sleep(VAULT_IDLE_SECONDS + 5)
 
     site.copepod("create", "serviceaccount", word)
