@@ -3,6 +3,9 @@
 //! A release that writes something that its predecessor cannot read, or would drop or ignore, adds a level and writes
 //! it only from that level on. The level is raised when all servers and all living nodes support the next one, and it
 //! never falls. Until then, the previous release can take over again.
+//!
+//! A binary runs at two levels, its own and that of the previous release. Code that differs between them names a
+//! [`Gate`] instead of a number. Data of a lower level is converted before a leader uses it (`copepod-conversion`).
 
 use std::fmt;
 
@@ -26,8 +29,13 @@ impl ClusterLevel {
     pub const FOUR: ClusterLevel = ClusterLevel(4);
     /// Version 0.5.0.
     pub const FIVE: ClusterLevel = ClusterLevel(5);
+    /// The level of the previous release, which is the lowest at which this binary runs a cluster.
+    pub const OLDEST: ClusterLevel = ClusterLevel(5);
     /// The level of a new cluster.
-    pub const NEWEST: ClusterLevel = ClusterLevel::FIVE;
+    pub const NEWEST: ClusterLevel = ClusterLevel(6);
+
+    /// The release that introduced `OLDEST`. Earlier clients, agents and servers are refused.
+    pub const PREVIOUS_RELEASE: &str = "0.5.0";
 
     /// The level is a key of an ordinary ConfigMap, so that servers of version 0.1.0 replicate it.
     pub const NAMESPACE: &str = "kube-system";
@@ -59,6 +67,30 @@ impl ClusterLevel {
         });
         let (user, action) = (User::system(Self::WRITER), RequestAction::Create { object });
         Request::of::<ConfigMap>(&user, Self::NAMESPACE, Self::CONFIG_MAP, "", action)
+    }
+}
+
+/// A difference between this release and the previous one, for which code is needed only while both can run together.
+///
+/// A repository rule fails when a gate is no longer needed. Then delete the gate, and the code for the lower level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gate {
+    /// Programs no longer announce capabilities that every supported release has. Version 0.5.0 takes a missing
+    /// flag for a missing capability, so the flags are still sent, but never read.
+    ImpliedCapabilities,
+}
+
+impl Gate {
+    /// The level of the first release that has the new behaviour.
+    pub const fn level(self) -> ClusterLevel {
+        match self {
+            Gate::ImpliedCapabilities => ClusterLevel(6),
+        }
+    }
+
+    /// Whether this binary can still meet a program that has the old behaviour.
+    pub const fn is_needed(self) -> bool {
+        self.level().0 > ClusterLevel::OLDEST.0
     }
 }
 

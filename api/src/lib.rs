@@ -69,7 +69,7 @@ pub mod volume_operations;
 pub mod volume_state;
 
 pub use cluster_generation::{ClusterGeneration, GenerationRelation};
-pub use cluster_level::ClusterLevel;
+pub use cluster_level::{ClusterLevel, Gate};
 pub use cluster_network::ClusterNetwork;
 pub use copepod_primitives::{
     AtomicHistogram, Backoff, MetricsPage, RequestCounts, SampleLabels, cidr, error_chain, oldest_over_fair_shares,

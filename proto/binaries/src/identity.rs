@@ -26,10 +26,14 @@ const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
 
 /// The content of the section. Only the binary's own crate knows the commit, so a commit recompiles no other.
 pub const fn stamp(commit: &str) -> [u8; STAMP_BYTES] {
-    const LEVEL: u32 = ClusterLevel::NEWEST.0;
-    let newest = [b'0' + (LEVEL / 10) as u8, b'0' + (LEVEL % 10) as u8];
+    const fn digits(level: ClusterLevel) -> [u8; 2] {
+        [b'0' + (level.0 / 10) as u8, b'0' + (level.0 % 10) as u8]
+    }
+
+    let (oldest, newest) = (digits(ClusterLevel::OLDEST), digits(ClusterLevel::NEWEST));
     let version = concat!("copepod ", env!("CARGO_PKG_VERSION"), " ");
-    let parts: [&[u8]; 6] = [version.as_bytes(), commit.as_bytes(), b" ", ARCHITECTURE.as_bytes(), b" 01-", &newest];
+    let parts: [&[u8]; 8] =
+        [version.as_bytes(), commit.as_bytes(), b" ", ARCHITECTURE.as_bytes(), b" ", &oldest, b"-", &newest];
     let (mut stamp, mut length, mut part) = ([0; STAMP_BYTES], 0, 0);
     while part < parts.len() {
         stamp.split_at_mut(length).1.split_at_mut(parts[part].len()).0.copy_from_slice(parts[part]);
