@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Fixtures and checks for the scripts of each release. `run` sets NAMESPACE and IMAGE_ROOT, and builds `$app:1` to `$app:3`.
+# Fixtures and checks for the scripts. `run` sets NAMESPACE and IMAGE_ROOT, and builds `$app:1` to `$app:3`.
 set -eu
 
 app=copepod.local/app

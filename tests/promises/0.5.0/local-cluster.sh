@@ -14,10 +14,9 @@ END
 export KUBECONFIG="$PWD/production"
 
 copepod up --servers 1 --nodes 1
-local_cluster=$(copepod kubeconfig)
-copepod --kubeconfig "$local_cluster" create namespace "$NAMESPACE"
-configmap settings test | copepod --kubeconfig "$local_cluster" apply -f -
-prints test copepod --kubeconfig "$local_cluster" get configmap/settings -o 'jsonpath={.data.MODE}'
+copepod create namespace "$NAMESPACE"
+configmap settings test | copepod apply -f -
+prints test copepod --kubeconfig "$(copepod kubeconfig)" get configmap/settings -o 'jsonpath={.data.MODE}'
 copepod down --yes
 
 grep -Eq '^current-context: "?production"?$' production
