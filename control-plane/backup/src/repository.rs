@@ -3,9 +3,6 @@
 //! `docs/reference/backup-format.md` describes its objects. Each is written once, and the manifest is written last. So a
 //! backup that is cut off harms none before it. A tree says where each of its chunks is, so there is no index that could be
 //! lost, and each backup is complete without the others' manifests.
-//!
-//! Everything that version 0.3.0 does not know is in folders and fields that it ignores. Only a change of the password
-//! makes a repository unreadable for it.
 
 mod catalog;
 mod damage;
@@ -55,7 +52,6 @@ const SETTINGS: &str = "repository.json";
 const OWNER: &str = "cluster";
 const BACKUPS: &str = "backups";
 const PACKS: &str = "packs";
-/// Version 0.2.0 would prune the packs of images from `PACKS`.
 const IMAGE_PACKS: &str = "images";
 const RUNNING: &str = "running";
 const KEYS: &str = "keys";

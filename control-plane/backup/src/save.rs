@@ -3,7 +3,6 @@
 //! captures them at one moment.
 
 mod ahead;
-mod second_read;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -11,15 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::{
-    Timestamp, backups::ClaimSelector, earlier_releases::without_hook_output, resource::PERSISTENT_VOLUME_CLAIMS,
-};
+use copepod_api::{Timestamp, backups::ClaimSelector, resource::PERSISTENT_VOLUME_CLAIMS};
 use copepod_archive::{
     ArchiveRecord, ChunkContent, ContentId, FileChunk, PackRange, RecordVerifier, SaveGreeting, SaveTimes, TreeChecker,
     TreeEntry, TreeEntryKind, VerifiedRecord, VolumeLink, VolumeOperation, malformed,
 };
 
-use self::second_read::FirstRead;
 use crate::{ObjectSource, SavedImage, SavedVolume, images_in_use};
 
 /// Ids in one record: 512 KiB.
@@ -125,8 +121,6 @@ struct VolumeGroup {
     link: VolumeLink,
     node: String,
     known: VecDeque<KnownContent>,
-    /// The node may be too old to give a verdict on consistency.
-    may_be_old: bool,
     /// Data of all these volumes has yet to come ahead of their trees.
     awaits_ahead: bool,
     /// When the node's greeting was answered.
@@ -160,7 +154,7 @@ impl<'a> VolumeSaver<'a> {
         let mut group = match self.group.take().map_or_else(|| self.open(left), Ok) {
             Ok(group) => group,
             Err(error) => {
-                left[0].failure = Some(without_hook_output(error.to_string()));
+                left[0].failure = Some(error.to_string());
                 return Ok(());
             }
         };
@@ -169,7 +163,7 @@ impl<'a> VolumeSaver<'a> {
         volume.node.clone_from(&group.node);
         match ahead.and_then(|()| self.transfer(&mut group, volume, sink)) {
             Ok(()) => (),
-            Err(Fault::Refused(why)) => volume.failure = Some(without_hook_output(why)),
+            Err(Fault::Refused(why)) => volume.failure = Some(why),
             Err(Fault::Reading(error)) => {
                 volume.failure = Some(error.to_string());
                 group.known.clear();
@@ -185,44 +179,27 @@ impl<'a> VolumeSaver<'a> {
         let spent = self.hook_times.entry(left[0].namespace.clone()).or_default();
         let hook_millis = self.hook_timeout.map(|timeout| timeout.saturating_sub(*spent).as_millis() as u64);
         let deduplicates = self.chunks.is_some();
-        let operation = VolumeOperation::Save {
-            deduplicates,
-            together: true,
-            hook_millis,
-            takes_ahead: deduplicates,
-            takes_time: true,
-        };
-        let mut link = self.source.open(&left[0], operation)?;
+        let mut link = self.source.open(&left[0], VolumeOperation::save(deduplicates, hook_millis))?;
         // The greeting waits for the hooks of pods on other nodes.
         let asked = Instant::now();
         let greeting = link.reader.read_document();
         *spent = spent.saturating_add(asked.elapsed());
-        let SaveGreeting { node, companions, sends_ahead } = greeting?;
+        let SaveGreeting { node, companions, .. } = greeting?;
         let mut n_volumes = 1;
-        if let Some(offered) = &companions {
-            for index in 1..left.len() {
-                if left[index].namespace == left[0].namespace && offered.contains(&left[index].uid) {
-                    left[n_volumes..=index].rotate_right(1);
-                    n_volumes += 1;
-                }
+        for index in 1..left.len() {
+            if left[index].namespace == left[0].namespace && companions.contains(&left[index].uid) {
+                left[n_volumes..=index].rotate_right(1);
+                n_volumes += 1;
             }
-            link.send_document(&left[1..n_volumes].iter().map(|volume| &volume.uid).collect::<Vec<_>>())?;
         }
+        link.send_document(&left[1..n_volumes].iter().map(|volume| &volume.uid).collect::<Vec<_>>())?;
         let answered = Timestamp::now();
         let known_of = |volume| self.chunks.as_ref().map(|chunks| chunks.known_content(volume)).unwrap_or_default();
         let known: VecDeque<KnownContent> = left[..n_volumes].iter().map(known_of).collect();
         for known in &known {
             tell(&mut link, known.chunks.keys().chain(known.files.keys()))?;
         }
-        Ok(VolumeGroup {
-            link,
-            node,
-            known,
-            may_be_old: companions.is_none(),
-            awaits_ahead: sends_ahead,
-            answered,
-            taken: None,
-        })
+        Ok(VolumeGroup { link, node, known, awaits_ahead: deduplicates, answered, taken: None })
     }
 
     fn receive_ahead(&mut self, group: &mut VolumeGroup, volumes: &mut [SavedVolume]) -> Result<(), Fault> {
@@ -243,7 +220,6 @@ impl<'a> VolumeSaver<'a> {
     ) -> Result<(), Fault> {
         let mut known = group.known.pop_front().unwrap_or_default();
         let (mut checker, mut fingerprint, mut has_begun) = (TreeChecker::default(), None, false);
-        let mut first_read = group.may_be_old.then(FirstRead::default);
         let mut verifier = RecordVerifier::checking().map_err(Fault::Reading)?;
         loop {
             let (record, soundness) = verifier.read(&mut || group.link.reader.read()).map_err(Fault::Reading)?;
@@ -254,13 +230,10 @@ impl<'a> VolumeSaver<'a> {
                     continue;
                 }
                 ArchiveRecord::Failed(why) => return Err(Fault::Refused(why)),
-                ArchiveRecord::Note { is_loss, text } => {
-                    ArchiveRecord::Note { is_loss, text: without_hook_output(text) }
-                }
                 record => record,
             };
             if !std::mem::replace(&mut has_begun, true) {
-                // A node of version 0.3.0 or before does not report the time. Its first tree follows the capture.
+                // If the node has reported no plausible time, its first tree shows that the capture has happened.
                 volume.taken = Some(*group.taken.get_or_insert_with(Timestamp::now));
                 sink.begin(volume).map_err(Fault::Writing)?;
             }
@@ -271,16 +244,8 @@ impl<'a> VolumeSaver<'a> {
             let before = std::mem::replace(&mut fingerprint, of_file);
             for record in resolve((record, soundness), before, &known).map_err(Fault::Reading)? {
                 if !checker.check(&record).map_err(Fault::Reading)? {
-                    if let Some(first_read) = first_read.filter(|_| checker.totals.verdict.is_none()) {
-                        let verdict = first_read.judge(self.source, volume);
-                        sink.write(verdict.to_record()).map_err(Fault::Writing)?;
-                        checker.totals.verdict = Some(verdict);
-                    }
                     volume.totals = checker.totals;
                     return sink.write(record).map(drop).map_err(Fault::Writing);
-                }
-                if let Some(first_read) = &mut first_read {
-                    first_read.add(&record);
                 }
                 let mut new = None;
                 if let ArchiveRecord::Chunk(FileChunk {

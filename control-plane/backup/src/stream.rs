@@ -6,8 +6,6 @@
 //! Document… End (the claims)  Piece… End (the state)  { Document (a claim)  tree… End | Failed }  End
 //! [ { Document (an image)  Piece… [Failed] }  End ]
 //! ```
-//!
-//! The images follow what earlier versions take for the end, so those still read the state and the volumes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
@@ -20,7 +18,7 @@ use crate::{
     save::{VolumeSaver, VolumeSink},
 };
 
-/// Version 1 is the state alone. So programs that know only that say that this is newer.
+/// The last byte is the version of the format. Version 1 is the state alone.
 pub const STREAM_BEGINNING: &[u8] = b"copepod-backup\n\x02";
 
 const PIECE_BYTES: usize = 1 << 20;

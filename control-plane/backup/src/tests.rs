@@ -24,8 +24,8 @@ use copepod_api::{
     Resource, Timestamp, backups::ClaimSelector, resource::PERSISTENT_VOLUME_CLAIMS, time::SignedDuration,
 };
 use copepod_archive::{
-    ArchiveRecord, ChunkContent, FileChunk, InodeAttributes, NodeGreeting, TreeEntry, TreeEntryKind, TreeExtractor,
-    VolumeLink, VolumeOperation,
+    ArchiveRecord, ChunkContent, FileChunk, InodeAttributes, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink,
+    VolumeOperation,
 };
 use serde_json::{Value, json};
 
@@ -126,9 +126,12 @@ impl BackupSource for Cluster {
             if let Some(play) = node {
                 return play(&root, &mut far);
             }
-            far.send_document(&NodeGreeting { node: "n1".to_owned() })?;
-            let Some(lie) = lie else { return copepod_archive::send_tree(&root, &mut far, deduplicates, i64::MAX) };
-            while far.reader.read()? != ArchiveRecord::End {}
+            let known = ahead::negotiate(&mut far, false)?;
+            if deduplicates {
+                // No file comes ahead of the tree.
+                far.send(&ArchiveRecord::End)?;
+            }
+            let Some(lie) = lie else { return copepod_archive::send_tree(&root, &mut far, known, deduplicates) };
             lie.iter().try_for_each(|record| far.send(record))
         });
         Ok(near)
@@ -372,11 +375,10 @@ fn a_node_that_cannot_write_says_why_and_keeps_its_files() {
 }
 
 #[test]
-fn the_hooks_of_a_namespace_share_their_time_and_their_output_is_dropped() {
+fn the_hooks_of_a_namespace_share_their_time() {
     let failure = "the pre hook of pod db failed: exit status 1";
     let spent = ArchiveRecord::Document(br#"{"millis": 3600000}"#.to_vec());
-    let cluster =
-        Cluster { lie: Some(vec![spent, ArchiveRecord::Failed(format!("{failure}: secret"))]), ..Cluster::new() };
+    let cluster = Cluster { lie: Some(vec![spent, ArchiveRecord::Failed(failure.to_owned())]), ..Cluster::new() };
     let scope = BackupScope { hook_timeout: Some(std::time::Duration::from_secs(600)), ..all() };
     let (_, report) = cluster.repository().save(&cluster, &scope, "", false).unwrap();
     assert_eq!(report.problems(), [format!("n/a was not saved: {failure}")]);

@@ -10,7 +10,7 @@ mod round;
 
 use std::{sync::Arc, time::Duration};
 
-use copepod_archive::{DiskSpace, VolumeOperation, space_sum};
+use copepod_archive::{DiskSpace, NodeGreeting, VolumeOperation, space_sum};
 use copepod_base::task;
 use copepod_volume_operations::{OrderAnswer, OrderFailure, VolumeOrder};
 use tokio::sync::Semaphore;
@@ -71,7 +71,8 @@ impl OrderExecutor {
             }
             VolumeOrder::Room { node } => nodes.ask(&node, "", VolumeOperation::Room).await.map(OrderAnswer::Space),
             VolumeOrder::ConfirmAbsent { node, handle } => {
-                nodes.confirm(&node, &handle, VolumeOperation::ConfirmAbsent).await.map(|()| OrderAnswer::Done)
+                nodes.ask::<NodeGreeting>(&node, &handle, VolumeOperation::ConfirmAbsent).await?;
+                Ok(OrderAnswer::Done)
             }
             VolumeOrder::PullImages { node, namespace, claims } => {
                 nodes.pull_images(&node, &namespace, &claims).await.map(|()| OrderAnswer::Done)

@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use copepod_api::{Status, persistent_volumes};
+use copepod_api::{Gate, Status, persistent_volumes};
 use copepod_archive::{
     ArchiveRecord, FREE_SPACE_ADVICE, NodeGreeting, NodeRoom, ProgressCheck, VolumeLink, VolumeOperation, VolumePlace,
     VolumeTransfer,
@@ -176,8 +176,8 @@ fn carry_out(
             storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups, check)?;
             return link.send_document(&greeting);
         }
-        VolumeOperation::Save { deduplicates, together, hook_millis, takes_ahead, takes_time } => {
-            return backup.save(link, *deduplicates, *together, *hook_millis, *takes_ahead, *takes_time);
+        VolumeOperation::Save { deduplicates, hook_millis, .. } => {
+            return backup.save(link, *deduplicates, *hook_millis);
         }
         VolumeOperation::RunHooks => return backup.run_hooks(link, None),
         VolumeOperation::RunHooksWithin { millis } => return backup.run_hooks(link, Some(*millis)),
@@ -188,22 +188,15 @@ fn carry_out(
             )?);
         }
         VolumeOperation::Room => {
-            return link.send_document(&NodeRoom { room: storage.disk().room()?, takes_ahead: true });
+            let takes_ahead = Gate::ImpliedCapabilities.is_needed();
+            return link.send_document(&NodeRoom { room: storage.disk().room()?, takes_ahead });
         }
         VolumeOperation::MoveOut => return moves::send(transfers, request, link, check),
         VolumeOperation::MoveIn => return moves::receive(transfers, request, link, admit),
         VolumeOperation::StandbyOut => return standbys::send(transfers, &request.namespace, link, check),
         VolumeOperation::StandbyIn => return standbys::receive(transfers, request, link, check, admit),
-        VolumeOperation::Confirm => {
-            return storage.existing(handle.unwrap_or_default()).and_then(|_| link.send_document(&greeting));
-        }
         VolumeOperation::ConfirmAbsent => {
             return storage.check_absent(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
-        }
-        VolumeOperation::Retire => {
-            return storage
-                .retire(handle.unwrap_or_default(), None, admit)
-                .and_then(|()| link.send_document(&greeting));
         }
         VolumeOperation::Order => return orders::answer(transfers, ticket, link, gone),
         VolumeOperation::PullImages => return orders::pull_images(transfers, link),

@@ -26,7 +26,10 @@ fn records_of(root: &Path, known: Vec<ContentId>) -> Vec<ArchiveRecord> {
     let (mut near, mut far) = (link(near), link(far));
     let deduplicates = !known.is_empty();
     std::thread::scope(|scope| {
-        scope.spawn(move || send_tree(root, &mut far, deduplicates, i64::MAX).unwrap());
+        scope.spawn(move || {
+            let known = read_known(&mut far).unwrap();
+            send_tree(root, &mut far, known, deduplicates).unwrap();
+        });
         near.queue(&ArchiveRecord::Known(known)).unwrap();
         near.send(&ArchiveRecord::End).unwrap();
         let mut records = Vec::new();

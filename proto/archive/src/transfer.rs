@@ -3,9 +3,8 @@
 //! | | the client | the node |
 //! |---|---|---|
 //! | both begin | | a `Document` with its name |
-//! | save | `Known` records, `End` | the tree, `End` |
-//! | save together | a `Document` with the companions it wants; `Known` records and `End` for each volume | for each volume the tree and `End`; a `Checkpoint` while it is busy |
-//! | with `sends_ahead` | | before any tree, for each volume the data of its settled files and `End` |
+//! | save | a `Document` with the companions it wants; `Known` records and `End` for each volume | for each volume the tree and `End`; a `Checkpoint` while it is busy |
+//! | with `deduplicates` | | before any tree, for each volume the data of its settled files and `End` |
 //! | restore | the tree with a `Checkpoint` now and then, `End` | each `Checkpoint`, then a `Document` with the totals |
 //!
 //! `Failed` may stand for whatever the node would say next.
@@ -15,7 +14,7 @@
 
 use std::{io, path::Path};
 
-use copepod_api::standby::StandbyRound;
+use copepod_api::{Gate, standby::StandbyRound};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -54,10 +53,9 @@ pub struct CompanionVolume {
 #[derive(Serialize, Deserialize)]
 pub struct SaveGreeting {
     pub node: String,
-    /// The uids of the claims that it offers to save too. `None` if it, or the server, does not know `together`.
-    #[serde(default)]
-    pub companions: Option<Vec<String>>,
-    /// Whether it will do what `VolumeOperation::Save::takes_ahead` allows.
+    /// The uids of the claims that it offers to save too.
+    pub companions: Vec<String>,
+    /// Repeats `deduplicates` for `Gate::ImpliedCapabilities`.
     #[serde(default)]
     pub sends_ahead: bool,
 }
@@ -86,7 +84,7 @@ pub struct NodeGreeting {
 #[serde(rename_all = "camelCase")]
 pub struct RestoreGreeting {
     pub node: String,
-    /// Whether the node will do what `RestoreOptions::discards` asks. Older agents and leaders drop that field.
+    /// Repeats `RestoreOptions::discards` for `Gate::ImpliedCapabilities`.
     #[serde(default)]
     pub discards: bool,
     /// Whether the node will do what `RestoreOptions::staged_for` asks.
@@ -103,7 +101,7 @@ pub struct RestoreGreeting {
 pub struct NodeRoom {
     #[serde(flatten)]
     pub room: DiskSpace,
-    /// Whether the node can take the files of a new standby ahead of their capture.
+    /// Only sent, for `Gate::ImpliedCapabilities`.
     #[serde(default)]
     pub takes_ahead: bool,
 }
@@ -114,7 +112,7 @@ pub struct NodeRoom {
 pub struct RoundRequest {
     #[serde(flatten)]
     pub round: StandbyRound,
-    /// The target has said `NodeRoom::takes_ahead`.
+    /// The standby is new, so its files may be sent ahead of their capture.
     #[serde(default)]
     pub takes_ahead: bool,
 }
@@ -134,19 +132,19 @@ pub enum VolumePlace {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum VolumeOperation {
-    /// With `deduplicates`, a chunk that has been sent is only named from then on.
+    /// Sends the volume and the companions that the client chooses, and `SaveTimes` with the time of their capture.
     Save {
+        /// A chunk that has been sent is only named from then on. The data of files comes before their tree is
+        /// captured, so that they need no copy on the node.
         deduplicates: bool,
-        /// The client can take the companions of the volume over the same link.
-        #[serde(default)]
-        together: bool,
         /// How long the hooks may take in all. With it, the node sends `SaveTimes` whenever some have run.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hook_millis: Option<u64>,
-        /// The client can take the data of files before their tree is captured, so that they need no copy on the node.
+        /// This and the next two fields are only sent, for `Gate::ImpliedCapabilities`.
+        #[serde(default)]
+        together: bool,
         #[serde(default)]
         takes_ahead: bool,
-        /// The client can take `SaveTimes` with the time of the capture, before the first tree.
         #[serde(default)]
         takes_time: bool,
     },
@@ -177,12 +175,8 @@ pub enum VolumeOperation {
     StandbyOut,
     /// Takes that, and answers with `End` once the standbys have it.
     StandbyIn,
-    /// The node greets if it has the directory of a local volume.
-    Confirm,
-    /// The node greets if it does not have that directory.
+    /// The node greets if it does not have the directory of a local volume.
     ConfirmAbsent,
-    /// Sets the directory of a volume aside that is in use on another node, and greets when it is done.
-    Retire,
     /// A `Document` with an order about the node's copies follows, and the node answers with one. It sends a
     /// `Checkpoint` now and then while it is busy.
     Order,
@@ -216,6 +210,19 @@ pub struct RestoreOptions {
     pub staged_for: Option<String>,
 }
 
+impl VolumeOperation {
+    pub fn save(deduplicates: bool, hook_millis: Option<u64>) -> VolumeOperation {
+        let announces = Gate::ImpliedCapabilities.is_needed();
+        VolumeOperation::Save {
+            deduplicates,
+            hook_millis,
+            together: announces,
+            takes_ahead: announces && deduplicates,
+            takes_time: announces,
+        }
+    }
+}
+
 impl RestoreOptions {
     pub fn size(&self) -> DiskSpace {
         DiskSpace { n_bytes: self.n_bytes, n_files: self.n_files }
@@ -226,12 +233,11 @@ impl RestoreOptions {
     }
 }
 
-/// Sends the tree at `root` as it finds it, with no snapshot and no verdict, as older agents do. Files that were last
-/// changed before the second `settled` get a fingerprint.
-pub fn send_tree(root: &Path, link: &mut VolumeLink, deduplicates: bool, settled: i64) -> io::Result<()> {
-    let known = read_known(link)?;
+/// Sends the tree at `root` as it finds it, with no snapshot and no verdict. Every file gets a fingerprint, however
+/// recently it was changed, so this is only for tests that play a node.
+pub fn send_tree(root: &Path, link: &mut VolumeLink, known: KnownIds, deduplicates: bool) -> io::Result<()> {
     let mut sender = TreeSender::new(link, known, deduplicates)?;
-    walk(root, settled, &mut |record, file| sender.send(record, file))?;
+    walk(root, i64::MAX, &mut |record, file| sender.send(record, file))?;
     sender.finish()?;
     link.send(&ArchiveRecord::End)
 }

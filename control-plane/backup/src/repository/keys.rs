@@ -172,7 +172,7 @@ impl BackupRepository {
         !self.keys.secrets.is_empty()
     }
 
-    /// Makes this the repository's password. Version 0.3.0 cannot read the repository afterwards.
+    /// Makes this the repository's password.
     pub fn change_password(&self, password: &str) -> io::Result<BackupRepository> {
         if self.keys.secrets.is_empty() {
             let why = "the repository is not encrypted: back up to a new one with --password-file";

@@ -7,8 +7,8 @@ use super::*;
 pub type NodePlay = Arc<dyn Fn(&Path, &mut VolumeLink) -> io::Result<()> + Send + Sync>;
 
 /// Offers `b` as a companion if it `has_companion`. Returns what the client has of `a`.
-fn negotiate(link: &mut VolumeLink, has_companion: bool) -> io::Result<KnownIds> {
-    let companions = Some(Vec::from_iter(has_companion.then(|| "b".to_owned())));
+pub fn negotiate(link: &mut VolumeLink, has_companion: bool) -> io::Result<KnownIds> {
+    let companions = Vec::from_iter(has_companion.then(|| "b".to_owned()));
     link.send_document(&SaveGreeting { node: "n1".to_owned(), companions, sends_ahead: true })?;
     let wanted: Vec<String> = link.reader.read_document()?;
     let known = copepod_archive::read_known(link)?;
@@ -45,7 +45,7 @@ fn tree_of(size: u64, fingerprint: u8) -> Vec<ArchiveRecord> {
 }
 
 #[test]
-fn a_backup_has_the_files_of_the_capture_and_shares_them_with_one_of_an_older_agent() {
+fn a_backup_has_the_files_of_the_capture_and_shares_them_with_those_that_came_in_a_tree() {
     let mut cluster = Cluster::new();
     let repository = cluster.repository();
     fs::write(cluster.path("a/old"), noise(1 << 20)).unwrap();

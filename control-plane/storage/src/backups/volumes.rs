@@ -24,7 +24,6 @@ use copepod_backup::SavedVolume;
 use copepod_base::task;
 use copepod_rpc::NodeTunnels;
 use copepod_store::View;
-use copepod_volume_operations::owner_of;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::runtime::Handle;
@@ -58,6 +57,7 @@ impl ClusterBackups {
         mut request: VolumeRequest,
     ) -> StatusResult<(impl Stream<Item = io::Result<Bytes>> + use<>, impl Sink<Bytes, Error = io::Error> + use<>)>
     {
+        check_only_reads(&request.operation)?;
         let view = self.store.linearizable_view().await?;
         let (node, place) = locate(&view, &request).map_err(|why| Status::new(409, "Conflict", why))?;
         let (companions, hook_nodes) = match request.operation {
@@ -68,19 +68,7 @@ impl ClusterBackups {
             _ => Default::default(),
         };
         let hooks = share_hook_time(&mut request.operation, hook_nodes.len());
-        let VolumeRequest { namespace, claim, mut operation, .. } = request;
-        if let VolumeOperation::Restore(options) = &mut operation {
-            if !options.check
-                && let Some(owner) = owner_of(&view, &namespace, &claim)
-            {
-                let why = format!("its {} is in progress; try again when that has ended", owner.spec.noun());
-                return Err(Status::new(409, "Conflict", why));
-            }
-
-            let volume = view.bound_volume(&namespace, &claim);
-            let record = volume.as_ref().and_then(|volume| copepod_api::volume_copies::VolumeRecord::of(volume));
-            options.generation = record.map_or(0, |record| record.next_generation(copepod_api::Timestamp::now()));
-        }
+        let VolumeRequest { namespace, claim, operation, .. } = request;
         let transfer = VolumeTransfer { namespace, claim, place, operation, companions, size: None };
         let (from_node, to_node) = self.open_tunnel(&node, transfer.clone()).await?;
         // The node begins only when the client has answered its greeting, which is held back until these hooks have run.
@@ -127,6 +115,15 @@ impl ClusterBackups {
         let to_node =
             to_node.sink_map_err(broken).with(|data| std::future::ready(Ok(ChannelFrame { channel: 0, data })));
         Ok((from_node.map(move |frame| frame.map(|frame| frame.data).map_err(broken)), to_node))
+    }
+}
+
+/// Fails unless the operation leaves the volume as it is. Only a VolumeOperation holds the pods during a change.
+fn check_only_reads(operation: &VolumeOperation) -> StatusResult<()> {
+    match operation {
+        VolumeOperation::Save { .. } => Ok(()),
+        VolumeOperation::Restore(options) if options.check => Ok(()),
+        _ => Err(Status::bad_request("without a VolumeOperation, a volume can only be saved or checked")),
     }
 }
 
@@ -185,11 +182,6 @@ fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolu
 
 /// Finds the node that has the files of a claim, and their place on that node.
 pub(crate) fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
-    // A restore asks for room before it creates its claim.
-    if let (VolumeOperation::Room, Some(node)) = (&request.operation, &request.node) {
-        return Ok((node.clone(), VolumePlace::Local { handle: String::new() }));
-    }
-
     let claim = view.get::<PersistentVolumeClaim>(&request.namespace, &request.claim);
     let claim = claim.filter(|claim| claim.uid() == request.uid).ok_or("the claim was deleted")?;
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
@@ -279,6 +271,7 @@ mod tests {
         EncodedObject, Key, Op, Precondition, Resource, Timestamp, Txn,
         resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     };
+    use copepod_archive::RestoreOptions;
     use serde_json::{Value, json};
 
     use super::*;
@@ -296,13 +289,7 @@ mod tests {
     }
 
     fn request_for(claim: &str) -> VolumeRequest {
-        let operation = VolumeOperation::Save {
-            deduplicates: false,
-            together: true,
-            hook_millis: None,
-            takes_ahead: false,
-            takes_time: false,
-        };
+        let operation = VolumeOperation::save(false, None);
         VolumeRequest { namespace: "d".into(), claim: claim.into(), uid: claim.into(), node: None, operation }
     }
 
@@ -322,6 +309,17 @@ mod tests {
         let view =
             view_of(objects.map(|(resource, namespace, name, object)| (resource, namespace, name.into(), object)));
         locate(&view, &request_for("c")).map_or_else(|why| why, |(node, place)| format!("{node} {place:?}"))
+    }
+
+    #[test]
+    fn a_client_cannot_change_a_volume_without_an_operation() {
+        let restore = |check| VolumeOperation::Restore(RestoreOptions { check, ..RestoreOptions::default() });
+        for operation in [VolumeOperation::save(true, None), restore(true)] {
+            assert!(check_only_reads(&operation).is_ok(), "{operation:?}");
+        }
+        for operation in [restore(false), VolumeOperation::Remove, VolumeOperation::Order] {
+            assert_eq!(check_only_reads(&operation).unwrap_err().code(), 400, "{operation:?}");
+        }
     }
 
     #[test]

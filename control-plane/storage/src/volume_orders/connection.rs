@@ -69,7 +69,7 @@ fn client_lost(error: axum::Error) -> io::Error {
 fn tunnel_failure(status: Status) -> OrderFailure {
     let why = status.message().to_owned();
     match status.code() {
-        400 => OrderFailure::Unsupported(why),
+        400 => OrderFailure::Refused(why),
         504 => OrderFailure::Interrupted(why),
         _ => OrderFailure::Unreachable(why),
     }

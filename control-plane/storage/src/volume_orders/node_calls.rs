@@ -1,16 +1,13 @@
-//! The orders that a node answers with one document, and their substitutes for agents of version 0.2.0.
+//! The orders that a node answers with one document.
 
 use std::io;
 
 use copepod_api::{
     Key, NodeReadiness,
-    k8s_openapi::api::core::v1::PersistentVolume,
     resource::NODES,
-    volume_copies::{COPIES_PER_PAGE, CopyOrder, StoredCopy, VolumeRecord},
+    volume_copies::{COPIES_PER_PAGE, CopyOrder, StoredCopy},
 };
-use copepod_archive::{
-    ArchiveRecord, NodeGreeting, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer, malformed,
-};
+use copepod_archive::{ArchiveRecord, VolumeLink, VolumeOperation, VolumePlace, VolumeTransfer, malformed};
 use copepod_forecast::VolumeGroup;
 use copepod_volume_operations::{OrderAnswer, OrderFailure, images_of};
 use serde::de::DeserializeOwned;
@@ -42,10 +39,7 @@ impl NodeCalls<'_> {
         let mut copies: Vec<StoredCopy> = Vec::new();
         while copies.len() < COPIES_PER_NODE_MAX {
             let after = copies.last().map(|copy| copy.id.clone()).unwrap_or_default();
-            let page: Vec<StoredCopy> = match self.send_order(node, &CopyOrder::List { sizes, after }).await {
-                Err(OrderFailure::Unsupported(_)) => return self.confirm_each(node).await,
-                answer => decode(node, answer?)?,
-            };
+            let page: Vec<StoredCopy> = decode(node, self.send_order(node, &CopyOrder::List { sizes, after }).await?)?;
 
             let is_last = page.len() < COPIES_PER_PAGE;
             // A node speaks only for itself.
@@ -60,24 +54,14 @@ impl NodeCalls<'_> {
     }
 
     pub async fn copy_order(&self, node: &str, order: &CopyOrder) -> OrderResult<OrderAnswer> {
-        match (order, self.send_order(node, order).await) {
-            (CopyOrder::Stamp { handle, generation, .. }, Err(OrderFailure::Unsupported(_))) => {
-                self.confirm(node, handle, VolumeOperation::Confirm).await?;
-                Ok(OrderAnswer::Generation(*generation))
-            }
-            (CopyOrder::Supersede { handle, retire: true, .. }, Err(OrderFailure::Unsupported(_))) => {
-                self.confirm(node, handle, VolumeOperation::Retire).await?;
-                Ok(OrderAnswer::Done)
-            }
-            (
-                CopyOrder::Stamp { .. }
-                | CopyOrder::Adopt { .. }
-                | CopyOrder::InstallStaged { .. }
-                | CopyOrder::Promote { .. },
-                answer,
-            ) => decode(node, answer?).map(OrderAnswer::Generation),
-            (CopyOrder::Standbys { .. }, answer) => decode(node, answer?).map(OrderAnswer::Standbys),
-            (_, answer) => answer.map(|_| OrderAnswer::Done),
+        let answer = self.send_order(node, order).await?;
+        match order {
+            CopyOrder::Stamp { .. }
+            | CopyOrder::Adopt { .. }
+            | CopyOrder::InstallStaged { .. }
+            | CopyOrder::Promote { .. } => decode(node, answer).map(OrderAnswer::Generation),
+            CopyOrder::Standbys { .. } => decode(node, answer).map(OrderAnswer::Standbys),
+            _ => Ok(OrderAnswer::Done),
         }
     }
 
@@ -97,29 +81,6 @@ impl NodeCalls<'_> {
         operation: VolumeOperation,
     ) -> OrderResult<T> {
         decode(node, self.call(node, handle, operation, None).await?)
-    }
-
-    /// Sends an operation whose success the node confirms with a greeting.
-    pub async fn confirm(&self, node: &str, handle: &str, operation: VolumeOperation) -> OrderResult<()> {
-        self.ask::<NodeGreeting>(node, handle, operation).await.map(drop)
-    }
-
-    /// Lists the copies of an agent that can only say whether it has a directory. They have no ids.
-    async fn confirm_each(&self, node: &str) -> OrderResult<Vec<StoredCopy>> {
-        let volumes = Vec::from_iter(self.backups.store.view().list::<PersistentVolume>(None));
-        let mut copies = Vec::new();
-        for volume in &volumes {
-            let Some(record) = VolumeRecord::of(volume).filter(|record| record.node == node) else { continue };
-            let handle = record.handle.to_owned();
-
-            match self.confirm(node, &handle, VolumeOperation::Confirm).await {
-                Ok(()) => copies.push(StoredCopy { node: node.to_owned(), handle, ..StoredCopy::default() }),
-                // A broken connection does not show that the directory is missing.
-                Err(failure) if failure.is_transient() => return Err(failure),
-                Err(_) => (),
-            }
-        }
-        Ok(copies)
     }
 
     async fn send_order(&self, node: &str, order: &CopyOrder) -> OrderResult<Value> {

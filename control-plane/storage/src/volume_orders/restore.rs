@@ -54,11 +54,6 @@ pub(super) async fn run(
 }
 
 async fn check(backups: &ClusterBackups, order: &RestoreOrder, control: &OrderControl) -> OrderResult<RestoreReceipt> {
-    if order.discards {
-        // Without a size, so that an older node's lack of room does not hide that it cannot discard.
-        NodeRestore::open(backups, order, DiskSpace::default(), control).await?;
-    }
-
     let restore = NodeRestore::open(backups, order, order.size, control).await?;
     Ok(restore.receipt(Vec::new()))
 }
@@ -138,6 +133,8 @@ async fn from_client(
 struct NodeRestore {
     link: VolumeLink,
     greeting: RestoreGreeting,
+    /// The node deletes the old files when it receives the first record.
+    discards: bool,
     control: OrderControl,
 }
 
@@ -151,16 +148,13 @@ impl NodeRestore {
         let (node, transfer) = transfer_of(&backups.store.view(), order, size)?;
         let mut link = OrderConnection::open(backups, &node, transfer).await?.into_link(control);
         let control = control.clone();
+        let discards = order.discards;
         let greeted = on_thread("restore greeting", move || {
             let greeting = link.reader.read_document().map_err(link_failure)?;
-            Ok(NodeRestore { link, greeting, control })
+            Ok(NodeRestore { link, greeting, discards, control })
         });
 
         let restore = greeted.await?;
-        if restore.greeting.discards != order.discards {
-            let why = format!("node {node} is too old for --discard-old-files, so nothing was changed; upgrade it");
-            return Err(OrderFailure::Unsupported(why));
-        }
         if restore.greeting.stages != order.stages && !order.check {
             return Err(OrderFailure::Refused(format!("the volume's directory on node {node} has changed; try again")));
         }
@@ -176,10 +170,10 @@ impl NodeRestore {
         &mut self,
         send_tree: impl FnOnce(&mut VolumeLink, &RestoreGreeting) -> OrderResult<()>,
     ) -> OrderResult<TreeTotals> {
-        let NodeRestore { link, greeting, control } = self;
+        let NodeRestore { link, greeting, discards, control } = self;
         if greeting.stages {
             send_tree(link, greeting)?;
-        } else if greeting.discards {
+        } else if *discards {
             control.wait_for_finish(KEEPALIVE_INTERVAL, || Ok(())).map_err(link_failure)?;
             send_tree(link, greeting)?;
         } else {
@@ -267,7 +261,7 @@ mod tests {
         let (reporter, mut reports) = mpsc::channel(1);
         let (running, control) = OrderControl::new(WorkId(1), reporter);
         let greeting = RestoreGreeting { node: "n1".to_owned(), discards, stages: false, growth: None };
-        let mut restore = NodeRestore { link: link_over(leader), greeting, control };
+        let mut restore = NodeRestore { link: link_over(leader), greeting, discards, control };
         let transfer = task::blocking("test transfer", move || {
             restore.transfer(|node, _| node.send(&tree()).map_err(link_failure))
         });

@@ -15,7 +15,7 @@ use copepod_api::{
     standby::{StandbyFailure, StandbyMember, StandbyMessage, StandbyRound},
 };
 use copepod_archive::{
-    ArchiveRecord, MirrorProgress, NodeRoom, RoundRequest, VolumeLink, VolumeOperation, malformed, size_for_people,
+    ArchiveRecord, MirrorProgress, RoundRequest, VolumeLink, VolumeOperation, malformed, size_for_people,
 };
 use copepod_volume_operations::{RoundOutcome, TransferRoute};
 use serde::Deserialize;
@@ -35,9 +35,6 @@ pub(super) async fn run(
     is_first: bool,
     is_last: bool,
 ) -> OrderResult<RoundOutcome> {
-    // An agent of version 0.3.0 cannot take the files of a new standby before their capture.
-    let takes_ahead = is_first && nodes.ask::<NodeRoom>(&route.to, "", VolumeOperation::Room).await?.takes_ahead;
-
     let carried = Arc::new(AtomicU64::new(0));
     let operations = [VolumeOperation::StandbyOut, VolumeOperation::StandbyIn];
     let relay = VolumeRelay { route: &route, operations, size: None, n_bytes: carried.clone() };
@@ -46,7 +43,7 @@ pub(super) async fn run(
     let mut followed = pin!(on_thread("standby round", move || {
         let round = StandbyRound { now: Timestamp::now(), members, is_last };
         // If the source is gone, the reads say why.
-        let _ = link.send_document(&RoundRequest { round, takes_ahead });
+        let _ = link.send_document(&RoundRequest { round, takes_ahead: is_first });
 
         let mut cost = RoundCost::default();
         let taken = follow(&mut link, &route.from, &mut cost);

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::persistent_volumes;
+use copepod_api::{Gate, persistent_volumes};
 use copepod_archive::{
     ArchiveRecord, ConsistencyLevel, CopyDisk, NodeGreeting, ProgressCheck, SaveGreeting, SaveTimes, StagingDirectory,
     StagingLimit, TreeSnapshot, VolumeConsistency, VolumeLink, VolumePlace, VolumeTransfer, about, malformed,
@@ -101,17 +101,9 @@ impl<'a> VolumeBackup<'a> {
         Ok(())
     }
 
-    pub fn save(
-        &self,
-        link: &mut VolumeLink,
-        deduplicates: bool,
-        together: bool,
-        hook_millis: Option<u64>,
-        sends_ahead: bool,
-        sends_time: bool,
-    ) -> io::Result<()> {
-        let (members, mut snapshots, answered) = self.negotiate(link, together, sends_ahead)?;
-        let had_all = match sends_ahead.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
+    pub fn save(&self, link: &mut VolumeLink, deduplicates: bool, hook_millis: Option<u64>) -> io::Result<()> {
+        let (members, mut snapshots, answered) = self.negotiate(link, deduplicates)?;
+        let had_all = match deduplicates.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
             Ok(had_all) => had_all == Some(true),
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
@@ -124,20 +116,14 @@ impl<'a> VolumeBackup<'a> {
             }
             None => Ok(()),
         };
-        // Older clients take nothing but the tree.
-        let captured = match together {
-            true => link.keep_alive_during(|| self.capture(&members, &mut snapshots, had_all, &budget)),
-            false => self.capture(&members, &mut snapshots, had_all, &budget),
-        };
+        let captured = link.keep_alive_during(|| self.capture(&members, &mut snapshots, had_all, &budget));
         tell_hook_time(link)?;
         let (capture, mut pods) = match captured {
             Ok(both) => both,
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
-        if sends_time {
-            let millis = capture.moment.duration_since(answered).as_millis() as u64;
-            link.send_document(&SaveTimes { captured_after_millis: Some(millis), ..SaveTimes::default() })?;
-        }
+        let millis = capture.moment.duration_since(answered).as_millis() as u64;
+        link.send_document(&SaveTimes { captured_after_millis: Some(millis), ..SaveTimes::default() })?;
 
         let mut snapshots = snapshots.into_iter().zip(&capture.changes).peekable();
         for member in &members {
@@ -145,7 +131,7 @@ impl<'a> VolumeBackup<'a> {
                 self.fail(link, member, "")?;
                 continue;
             };
-            let shortage = snapshot.shortage().map(|why| match sends_ahead {
+            let shortage = snapshot.shortage().map(|why| match deduplicates {
                 true => why,
                 false => format!("{why}; a backup to a repository needs room only for what changes"),
             });
@@ -156,10 +142,8 @@ impl<'a> VolumeBackup<'a> {
                     continue;
                 }
             };
-            match (snapshots.peek(), together) {
-                (None, true) => link.keep_alive_during(|| pods.release()),
-                (None, false) => pods.release(),
-                (Some(_), _) => (),
+            if snapshots.peek().is_none() {
+                link.keep_alive_during(|| pods.release());
             }
             tell_hook_time(link)?;
             for (is_loss, texts) in [(false, &pods.hooks.notes), (true, &pods.failures)] {
@@ -209,15 +193,15 @@ impl<'a> VolumeBackup<'a> {
     fn negotiate(
         &self,
         link: &mut VolumeLink,
-        together: bool,
-        sends_ahead: bool,
+        deduplicates: bool,
     ) -> io::Result<(Vec<GroupMember<'a>>, Vec<TreeSnapshot>, Instant)> {
         let VolumeTransfer { claim, place, companions, .. } = self.request;
         self.existing_root(claim, place)?;
-        let offered = together.then(|| companions.iter().map(|companion| companion.uid.clone()).collect());
+        let offered = companions.iter().map(|companion| companion.uid.clone()).collect();
+        let sends_ahead = deduplicates && Gate::ImpliedCapabilities.is_needed();
         link.send_document(&SaveGreeting { node: self.transfers.node.name.clone(), companions: offered, sends_ahead })?;
         let mut volumes = vec![(claim, place)];
-        for uid in if together { link.reader.read_document()? } else { Vec::<String>::new() } {
+        for uid in link.reader.read_document::<Vec<String>>()? {
             let companion = companions.iter().find(|companion| companion.uid == uid);
             let companion = companion.ok_or_else(|| malformed("the client asks for a volume that was not offered"))?;
             volumes.push((&companion.claim, &companion.place));

@@ -36,7 +36,7 @@ fn carry_out(
         CopyOrder::List { sizes, after } => json!(storage.list(node, &after, sizes.then_some(check))?),
         CopyOrder::Stamp { handle, generation, claim } => json!(storage.stamp(&handle, generation, claim)?),
         CopyOrder::Supersede { handle, successor, retire: true } => {
-            storage.retire(&handle, Some(successor), admit).map(|()| Value::Null)?
+            storage.retire(&handle, successor, admit).map(|()| Value::Null)?
         }
         CopyOrder::Supersede { handle, successor, retire: false } => {
             storage.supersede(&handle, successor).map(|()| Value::Null)?

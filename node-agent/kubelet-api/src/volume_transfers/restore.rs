@@ -2,6 +2,7 @@
 
 use std::{io, path::Path};
 
+use copepod_api::Gate;
 use copepod_archive::{
     ProgressCheck, RestoreGreeting, RestoreOptions, TreeExtractor, VolumeLink, VolumePlace, VolumeTransfer,
 };
@@ -36,7 +37,7 @@ pub fn receive(
     room.check(asked.overwrite && !is_obsolete)?;
     let greeting = RestoreGreeting {
         node: transfers.node.name.clone(),
-        discards: asked.discards,
+        discards: asked.discards && Gate::ImpliedCapabilities.is_needed(),
         stages: staging.is_some(),
         growth: room.growth(),
     };
@@ -50,7 +51,7 @@ pub fn receive(
         // A later order may have begun during the wait for the directory.
         admit()?;
 
-        // The client sends the first record only after it has marked the PVC, so that its pods wait.
+        // If it discards the old files, the leader sends the first record only after it has marked the PVC.
         let extractor = copepod_archive::receive_tree(link, &claim, || {
             std::fs::create_dir_all(directory)?;
             if discards {

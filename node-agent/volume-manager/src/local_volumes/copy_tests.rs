@@ -60,9 +60,9 @@ fn a_volume_appears_whole_and_its_old_copy_stays_for_a_day() {
     assert_eq!(disk.summary(), "Arriving:0");
     assert_eq!(disk.volumes.stamp("v", 5, None).unwrap(), 5);
     assert!(disk.volumes.check_absent("v").is_err());
-    assert!(disk.volumes.retire("v", Some(on_n2(4)), &|| Ok(())).is_err(), "nothing newer is retired");
-    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
-    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
+    assert!(disk.volumes.retire("v", on_n2(4), &|| Ok(())).is_err(), "nothing newer is retired");
+    disk.volumes.retire("v", on_n2(6), &|| Ok(())).unwrap();
+    disk.volumes.retire("v", on_n2(6), &|| Ok(())).unwrap();
     assert_eq!([disk.read("v"), disk.read(".old/v")], [None, Some("first".to_owned())]);
     disk.receive("second").unwrap();
     let now = Timestamp::now().as_second();
@@ -137,7 +137,7 @@ fn staged_files_are_deleted_on_request_or_after_a_day() {
 fn a_restore_leaves_the_copy_that_a_move_has_left_on_its_node() {
     let disk = Disk::new();
     disk.restore("newer than the backup", 5, false);
-    disk.volumes.retire("v", Some(on_n2(6)), &|| Ok(())).unwrap();
+    disk.volumes.retire("v", on_n2(6), &|| Ok(())).unwrap();
     let named = disk.copies().remove(0).id;
     disk.restore("of the backup", 7, false);
     assert_eq!(disk.summary(), "Moved:5 Live:7");
@@ -155,7 +155,7 @@ fn a_superseded_copy_is_refused_and_outlasts_time_and_a_full_disk() {
     disk.volumes.check_absent("v").unwrap();
     disk.receive("moved back").unwrap();
     disk.volumes.stamp("v", 7, None).unwrap();
-    disk.volumes.retire("v", Some(on_n2(8)), &|| Ok(())).unwrap();
+    disk.volumes.retire("v", on_n2(8), &|| Ok(())).unwrap();
     assert_eq!(disk.summary(), "Abandoned:5 Moved:7");
     disk.volumes.remove_old_copies(None, &|| true).unwrap();
     disk.volumes.remove_old_copies(Some(i64::MAX), &|| false).unwrap();

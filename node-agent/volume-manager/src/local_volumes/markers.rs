@@ -1,7 +1,7 @@
 //! The `CopyMarker` of each directory: a file in `.copies/`, outside of the directory, where no pod can change it.
 //!
-//! Version 0.2.0 knows no markers, and people move directories by hand. So a marker names the inode that it was written
-//! for, and is void for another directory of that name.
+//! People move directories by hand. So a marker names the inode that it was written for, and is void for another
+//! directory of that name.
 
 use std::{
     fs, io,

@@ -62,19 +62,16 @@ impl LocalVolumes {
     }
 
     /// Sets the directory of a volume aside that is in use elsewhere, and removes what an unfinished move has left.
-    /// Leaders of version 0.2.0 name no successor.
-    pub fn retire(&self, name: &str, successor: Option<CopySuccessor>, admit: ProgressCheck<'_>) -> io::Result<()> {
+    pub fn retire(&self, name: &str, successor: CopySuccessor, admit: ProgressCheck<'_>) -> io::Result<()> {
         let _busy = self.occupy(&[name]);
         admit()?;
 
-        if let Some(successor) = &successor {
-            self.check_not_newer(name, successor)?;
-        }
+        self.check_not_newer(name, &successor)?;
         self.set_aside(name, |CopyRecord { marker, .. }| {
             // One that was superseded before is not what a move has left, and may have writes that its successor lacks.
             let has_own_writes = marker.role == CopyRole::Live && marker.successor.is_some();
             marker.role = if has_own_writes { CopyRole::Abandoned } else { CopyRole::Moved };
-            marker.successor = successor;
+            marker.successor = Some(successor);
         })
         .or_else(unless_full)?;
         self.remove_files(name)

@@ -29,8 +29,7 @@ impl LocalVolumes {
         restore: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<T> {
         let (path, before) = (self.path(name)?, self.marker(name)?);
-        // Servers of version 0.2.0 name no generation, and the PV's is recorded when a pod gets the volume.
-        let generation = Some(options.generation.max(self.generation_after(name)?)).filter(|_| options.generation > 0);
+        let generation = Some(options.generation.max(self.generation_after(name)?));
         let claim = before.as_ref().and_then(|before| before.claim.clone());
         let marker = CopyMarker { generation, claim, ..CopyMarker::default() };
         if let Some(before) = before.filter(|_| self.restores_in_place(&path, options)) {

@@ -9,7 +9,7 @@ use std::{
 use copepod_api::{
     Timestamp,
     standby::{StandbyMember, StandbyMessage, StandbyReason, StandbyRound},
-    volume_copies::StandbyMarker,
+    volume_copies::{CopySuccessor, StandbyMarker},
 };
 use copepod_archive::{ArchiveRecord, RecordReader, VolumeLink};
 
@@ -337,7 +337,7 @@ fn a_source_reports_which_standbys_it_covers_even_after_a_move() {
     for (handle, expected) in [("data", taken), ("wal", Timestamp::UNIX_EPOCH)] {
         let copy = node.list("n1", "", None).unwrap().into_iter().find(|copy| copy.handle == handle).unwrap();
         assert_eq!(copy.covers_until, Some(expected));
-        node.retire(handle, None, &|| Ok(())).unwrap();
+        node.retire(handle, CopySuccessor { node: "n2".to_owned(), generation: u64::MAX }, &|| Ok(())).unwrap();
         assert_eq!(node.find("n1", &copy.id).unwrap().covers_until, Some(expected));
     }
 }
@@ -358,7 +358,7 @@ fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
     assert!(node.drop_standby("data", Some(Timestamp::MAX), &overtaken).is_err());
     assert!(node.delete_standby("data", &overtaken).is_err());
     assert!(node.receive_round(&VOLUMES, &mut round, &|| Ok(()), &overtaken).is_err());
-    assert!(node.retire("data", None, &overtaken).is_err());
+    assert!(node.retire("data", CopySuccessor { node: "n1".to_owned(), generation: 9 }, &overtaken).is_err());
     assert!(node.receive(&["data"], &overtaken, &mut |_| Ok(())).is_err());
     assert!(node.adopt(("n2", &before[0].id), "data", 9, CopyClaim::default(), &overtaken).is_err());
     assert!(node.delete_copy("n2", &before[0].id, &overtaken).is_err());
