@@ -119,9 +119,8 @@ pub struct ClaimBackup {
     pub claim_uid: String,
     /// The schedule whose repository contains the backup.
     pub schedule: String,
-    /// The schedule that took the backup, or an empty name for a manual one. Version 0.4.0 does not report it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub taken_by: Option<String>,
+    /// The schedule that took the backup, or an empty name for a manual one.
+    pub taken_by: String,
     pub id: String,
     /// When its files were captured.
     pub taken: Timestamp,

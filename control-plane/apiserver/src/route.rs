@@ -160,8 +160,9 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["volume-copies"] | ["volume-moves" | "volume-promotions", "plan"] => {
             return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Query));
         }
-        ["volume" | "volume-operations" | "volume-moves" | "volume-promotions"]
-        | ["volume-copies", "adopt" | "delete"] => return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Action)),
+        ["volume" | "volume-operations"] | ["volume-copies", "delete"] => {
+            return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Action));
+        }
         ["volume-operations", namespace, _, "cancel"] => {
             return Ok(ApiRoute::VolumeCommand(VolumeCommandRoute::Cancel { namespace: (*namespace).to_owned() }));
         }

@@ -20,6 +20,5 @@ pub fn router(backups: Arc<ClusterBackups>) -> Router {
     Router::new()
         .route("/copepod/v1/backup", get(backup::stream))
         .route(SCHEDULE_CHECK_PATH, post(backup_schedules::check))
-        .route("/copepod/v1/backup-schedules/seal", post(backup_schedules::seal))
         .with_state(backups)
 }

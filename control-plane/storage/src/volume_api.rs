@@ -1,9 +1,9 @@
 //! The routes of the volume commands. The API server authorizes their requests, and calls them on the leader.
 
 mod content;
+mod copy_deletion;
 mod operations;
 mod queries;
-mod report_streams;
 
 use std::sync::Arc;
 
@@ -32,11 +32,8 @@ pub fn router(service: Arc<VolumeService>) -> Router {
         .route(&cancellation_path("{namespace}", "{name}"), post(operations::cancel))
         .route("/copepod/v1/volume", get(content::connect))
         .route("/copepod/v1/volume-copies", post(queries::list_copies))
-        .route("/copepod/v1/volume-copies/adopt", post(report_streams::adopt))
-        .route("/copepod/v1/volume-copies/delete", post(report_streams::delete_copy))
-        .route("/copepod/v1/volume-moves", post(report_streams::move_volumes))
+        .route("/copepod/v1/volume-copies/delete", post(copy_deletion::delete))
         .route("/copepod/v1/volume-moves/plan", post(queries::plan_moves))
-        .route("/copepod/v1/volume-promotions", post(report_streams::promote))
         .route("/copepod/v1/volume-promotions/plan", post(queries::plan_promotions))
         .fallback(async || refusal(&Status::no_such_path()))
         .with_state(service)

@@ -8,7 +8,7 @@ use std::{
 
 use axum::extract::ws::WebSocket;
 use copepod_api::{
-    ClusterLevel, Key, Status, StatusResult,
+    Key, Status, StatusResult,
     resource::NAMESPACES,
     volume_operations::{
         OperationPhase, OperationRequest, OperationSource, OperationStatus, StartedOperation, StoredOperation,
@@ -50,7 +50,7 @@ impl VolumeService {
 
     /// Creates an operation for a user who is authorized for it, or says what it would do.
     pub(crate) async fn start(&self, user: &str, request: OperationRequest) -> StatusResult<StartedOperation> {
-        check_request(&request, self.backups.store.view().level())?;
+        check_request(&request)?;
         let OperationRequest { namespace, mut spec, dry_run } = request;
         spec.requested_by = user.to_owned();
         if dry_run {
@@ -65,7 +65,7 @@ impl VolumeService {
         let view = store.linearizable_view().await?;
         let has_namespace = view.object(&Key::new(NAMESPACES, "", namespace.as_str())).is_some();
 
-        // Clients take a 404 for a server that has no operations.
+        // A 404 means that the namespace is missing, or that the leader has yet to define the kind.
         match store.submit(create_operation(&view, &namespace, &name, &spec)).await {
             Ok(_) => (),
             Err(status) if status.code() != 404 => return Err(status),
@@ -95,18 +95,13 @@ impl VolumeService {
         self.backups.store.submit(vec![cancel_operation(operation)]).await.map(drop)
     }
 
-    /// Shows `observe` the status of an operation whenever it may have changed, and returns the final status. Fails if
-    /// the operation is deleted, or if this server is cut off from the leader.
-    pub(crate) async fn follow(
-        &self,
-        key: &Key,
-        mut observe: impl FnMut(&OperationStatus),
-    ) -> StatusResult<OperationStatus> {
+    /// Waits for the final status of an operation. Fails if the operation is deleted, or if this server is cut off from
+    /// the leader.
+    pub(crate) async fn until_ended(&self, key: &Key) -> StatusResult<OperationStatus> {
         let store = &self.backups.store;
         loop {
             let view = store.view();
             let status = operation_in(&view, key)?.status;
-            observe(&status);
             if status.phase.has_ended() {
                 return Ok(status);
             }
@@ -166,21 +161,16 @@ impl VolumeService {
     }
 }
 
-fn check_request(request: &OperationRequest, level: ClusterLevel) -> StatusResult<()> {
+fn check_request(request: &OperationRequest) -> StatusResult<()> {
     let spec = &request.spec;
     if request.namespace.is_empty() || spec.claims.is_empty() {
         return Err(Status::bad_request("a namespace and at least one PVC are required"));
     }
     if matches!(spec.source, OperationSource::Copy { .. }) && spec.claims.len() > 1 {
-        level.require(ClusterLevel::FIVE, "adopting several copies").map_err(Status::bad_request)?;
-        if BTreeSet::from_iter(&spec.claims).len() != spec.claims.len()
-            || spec.other_copies.len() + 1 != spec.claims.len()
-        {
+        let has_duplicates = BTreeSet::from_iter(&spec.claims).len() != spec.claims.len();
+        if has_duplicates || spec.other_copies.len() + 1 != spec.claims.len() {
             return Err(Status::bad_request("an adoption takes exactly one copy for each PVC"));
         }
-    }
-    if spec.source == OperationSource::Client && spec.claims.len() > 1 {
-        level.require(ClusterLevel::FIVE, "restoring several PVCs from a client").map_err(Status::bad_request)?;
     }
     if spec.repeats {
         return Err(Status::bad_request("only the leader creates standbys; annotate the PVC to ask for one"));

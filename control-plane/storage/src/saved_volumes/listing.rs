@@ -100,7 +100,7 @@ fn item(schedule: &str, copy: ClaimCopy<'_>) -> ClaimBackup {
         claim: saved.name.clone(),
         claim_uid: saved.uid.clone(),
         schedule: schedule.to_owned(),
-        taken_by: Some(copy.backup.schedule.clone()),
+        taken_by: copy.backup.schedule.clone(),
         id: copy.backup.id.clone(),
         taken: copy.taken(),
         n_files: saved.totals.n_entries,

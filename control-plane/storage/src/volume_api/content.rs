@@ -1,7 +1,7 @@
 //! The WebSocket over which a client saves or restores the files of a volume.
 //!
 //! With the name of an operation, the socket is the source of that restore. Without one, its messages are passed to the
-//! node as they are: for backups, for checks, and for the restores of clients up to version 0.3.0.
+//! node as they are: for a backup, or for the check whether the node would accept a restore.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ async fn join_operation(
     Ok(upgrade.on_upgrade(|mut socket| async move {
         tokio::select! {
             restore = service.attach_client(&key, &claim) => drop(restore.send(socket)),
-            ended = service.follow(&key, |_| ()) => {
+            ended = service.until_ended(&key) => {
                 let why = ended.map_or_else(|refusal| refusal.message().to_owned(), |status| status.message);
                 let mut record = Vec::new();
                 if RecordWriter::new(&mut record).write(&ArchiveRecord::Failed(why)).is_ok() {

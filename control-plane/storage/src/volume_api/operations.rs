@@ -48,7 +48,7 @@ pub async fn cancel(
 }
 
 /// Adds the claims of an operation to the audit log.
-pub fn note_claims(namespace: &str, spec: &OperationSpec) {
+fn note_claims(namespace: &str, spec: &OperationSpec) {
     for claim in &spec.claims {
         AuditNotes::current().object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim.as_str()));
     }

@@ -119,7 +119,7 @@ fn backup_row(copy: &ClaimBackup, shows_namespace: bool) -> [String; 7] {
         state.push_str(", of a deleted namespace");
     }
 
-    let schedule = match copy.taken_by.as_deref().unwrap_or(&copy.schedule) {
+    let schedule = match copy.taken_by.as_str() {
         "" => "-",
         name => name,
     };
