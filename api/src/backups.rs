@@ -72,7 +72,7 @@ pub struct BackupScheduleSpec {
     pub options: BackupScheduleOptions,
 }
 
-/// The fields that version 0.2.0 does not know. Their defaults are what that version does.
+/// The fields that a stored spec may omit. Its seal covers them only if one of them differs from its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupScheduleOptions {
@@ -119,12 +119,9 @@ impl BackupScheduleSpec {
         selector.transpose().map_err(|error| format!("volumes: {error}"))
     }
 
-    pub fn check(&self, level: ClusterLevel, now: Timestamp) -> Result<(), String> {
+    pub fn check(&self, now: Timestamp) -> Result<(), String> {
         if !self.destination.starts_with('/') && !self.destination.starts_with(S3_SCHEME) {
             return Err("destination: expected s3://BUCKET/PREFIX, or an absolute path on the servers".into());
-        }
-        if self.options.are_used() {
-            level.require(BackupScheduleOptions::LEVEL, "a schedule with images, retention tiers or a hook timeout")?;
         }
         self.next(now).and_then(|_| self.selector()).map(drop)
     }
@@ -137,16 +134,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spec_of_the_last_release_is_written_as_it_was() {
+    fn options_are_stored_only_if_they_are_set() {
         let stored = json!({
             "schedule": "@daily", "timeZone": "UTC", "destination": "/b", "volumes": "", "keep": 14, "suspend": false,
             "sealed": "s",
         });
         let mut spec: BackupScheduleSpec = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(json!(spec), stored);
-        assert_eq!(spec.check(ClusterLevel::TWO, Timestamp::UNIX_EPOCH), Ok(()));
+        assert_eq!(spec.check(Timestamp::UNIX_EPOCH), Ok(()));
         spec.options.keep_daily = 7;
         assert_eq!(json!(spec)["keepDaily"], 7);
-        assert!(spec.check(ClusterLevel::TWO, Timestamp::UNIX_EPOCH).unwrap_err().contains("cluster level 3"));
     }
 }

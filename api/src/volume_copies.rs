@@ -43,7 +43,7 @@ pub fn next_generation(current: u64, now: Timestamp) -> u64 {
     u64::try_from(now.as_second()).unwrap_or(0).max(current.saturating_add(1))
 }
 
-/// What a node knows of a directory. The default is that of a directory of version 0.2.0 or earlier.
+/// What a node knows of a directory. The default is that of a directory without a marker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct CopyMarker {
@@ -207,8 +207,7 @@ pub struct StoredCopy {
     pub expires: Option<Timestamp>,
     pub n_bytes: Option<u64>,
     pub is_empty: bool,
-    /// A standby of this copy's generation with a later time may have writes that this copy has lost. Version 0.3.0
-    /// does not report this.
+    /// A standby of this copy's generation with a later time may have writes that this copy has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub covers_until: Option<Timestamp>,
 }
@@ -267,7 +266,7 @@ pub enum CopyOrder {
     Promote {
         handle: String,
         generation: u64,
-        /// The node refuses if its standby is older than this. An agent of version 0.3.0 ignores the field.
+        /// The node refuses if its standby is older than this.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         taken: Option<Timestamp>,
     },
@@ -332,8 +331,7 @@ pub struct CopyReport {
     pub volumes: BTreeMap<String, VolumeStanding>,
     /// The nodes that have not listed their copies, and why.
     pub silent: BTreeMap<String, String>,
-    /// The sets of the query's claims that pods mount together, as `NAMESPACE/NAME`. There are none below cluster level
-    /// 5, at which a client's restore takes only one claim.
+    /// The sets of the query's claims that pods mount together, as `NAMESPACE/NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Vec<String>>,
 }

@@ -1,9 +1,9 @@
 //! The state of a local volume, and the only code that reads or writes its stored form.
 //!
-//! The stored form is a set of annotations on the PV and on its claim, which we call *marks*. Servers, agents and
-//! clients of version 0.3.0 act on the same marks, so their names and values cannot change. Several marks together say
-//! what is happening to a volume, and readers that combine them independently come to different answers. The names are
-//! therefore private: `VolumeState` reads the marks, and `VolumeEdit` and `ClaimEdit` change them.
+//! The stored form is a set of annotations on the PV and on its claim, which we call *marks*. States and backups of
+//! every release contain them, so their names and values cannot change. Several marks together say what is happening
+//! to a volume, and readers that combine them independently come to different answers. The names are therefore
+//! private: `VolumeState` reads the marks, and `VolumeEdit` and `ClaimEdit` change them.
 //!
 //! A tenant can write the marks of a claim, but not those of a PV. A mark on a claim is a request, never a proof.
 

@@ -45,8 +45,7 @@ impl VolumeEdit {
         self.set(keys::PROMOTING_KEY, Some("true")).held(Some(&why)).standby_node(None)
     }
 
-    /// Like `begin_promotion`, but rules out a standby that is older than `taken`. The time is the value of the mark,
-    /// which version 0.3.0 does not read.
+    /// Like `begin_promotion`, but rules out a standby that is older than `taken`. The time is the value of the mark.
     pub fn begin_promotion_of(self, node: &str, taken: Timestamp) -> Self {
         self.begin_promotion(node).set(keys::PROMOTING_KEY, Some(&taken.to_string()))
     }

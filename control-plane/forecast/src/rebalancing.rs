@@ -14,7 +14,7 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Plan, Request, Timestamp,
+    Key, Object, Plan, Request, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     rebalancing::{RebalancingMove, is_exempt},
     resource::{DEPLOYMENTS, NODES, PODS},
@@ -75,7 +75,7 @@ impl Rebalancer<'_> {
     /// Returns whether a replica of the workload is moving, or will move after the delay and the moves of others.
     pub fn will_separate(&self, key: &Key, goes_on: &dyn Fn() -> bool) -> bool {
         let view = self.view;
-        let deployment = view.object(key).filter(|_| key.resource == DEPLOYMENTS && view.level() >= ClusterLevel::FOUR);
+        let deployment = view.object(key).filter(|_| key.resource == DEPLOYMENTS);
         let Some(deployment) = deployment else { return false };
 
         let mut pods = view.dependents(&deployment.meta.uid).flat_map(|set| view.dependents(&set.meta.uid));

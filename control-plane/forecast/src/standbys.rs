@@ -14,7 +14,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes::LOCAL_PROVISIONER,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES},
-    standby::{STANDBY_ANNOTATION, STANDBY_LEVEL, STANDBY_PARAMETER, StandbyReason, parse_interval},
+    standby::{STANDBY_ANNOTATION, STANDBY_PARAMETER, StandbyReason, parse_interval},
     volume_copies::VolumeRecord,
     volume_state::{ClaimMarks, VolumeMarks, VolumeState},
 };
@@ -230,8 +230,7 @@ fn groups<'k>(
         if used.contains(&(key.namespace().to_owned(), key.name().to_owned())) {
             continue;
         }
-        let allowed = interval.clone().and_then(|_| view.level().require(STANDBY_LEVEL, "a standby"));
-        match allowed.and_then(|()| group_of(key)) {
+        match interval.clone().and_then(|_| group_of(key)) {
             Err(why) => drop(refused.insert(*key, why)),
             Ok(group) if group.is_unreferenced(view) => match idle.get_mut(&home(&group)) {
                 Some(others) => others.volumes.extend(group.volumes),

@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(stopped.jobs, ["shop/today"]);
         assert_eq!(view.objects(&PODS, None).map(|pod| pod.key.name()).collect::<Vec<_>>(), ["migration-1"]);
         assert!(view.restored_at().is_some() && !view.is_rehearsal());
-        assert_eq!((view.level(), view.count(&NODES)), (ClusterLevel::ONE, 1));
+        assert_eq!((view.level(), view.count(&NODES)), (saved_state().level(), 1));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::{
 use copepod_api::{Request, Resource, Revision, StatusResult, Timestamp};
 use copepod_base::task;
 use copepod_store::ClusterStore;
-use copepod_volume_operations::{OrderFailure, VolumeAction, VolumeCore, VolumeEvent, VolumeOrder, WorkId, inherited};
+use copepod_volume_operations::{OrderFailure, VolumeAction, VolumeCore, VolumeEvent, VolumeOrder, WorkId};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -41,9 +41,6 @@ const REPORTS_AHEAD: usize = 256;
 /// How long to wait after the core has panicked, and after the leadership could not be confirmed.
 const PANIC_RETRY: Duration = Duration::from_secs(5);
 const QUORUM_RETRY: Duration = Duration::from_millis(200);
-
-/// How long to wait after the removal of an untrusted operation was refused.
-const REMOVAL_RETRY: Duration = Duration::from_secs(2);
 
 /// Runs on the leader until dropped.
 pub fn run(service: Arc<VolumeService>) -> BoxFuture<'static, ()> {
@@ -90,7 +87,10 @@ impl VolumeDriver {
     }
 
     async fn run_until_panic(mut self) {
-        take_over(&*self.store).await;
+        // The first step needs a confirmed leadership, and a view with all acknowledged writes.
+        while self.store.linearizable_view().await.is_err() {
+            sleep(QUORUM_RETRY).await;
+        }
 
         loop {
             let began = Instant::now();
@@ -225,28 +225,6 @@ impl VolumeDriver {
                 () = caller.closed() => Some(VolumeEvent::Abandoned(id)),
             }
         }));
-    }
-}
-
-/// Waits until the leadership is confirmed, and until the operations that this leader cannot trust are gone.
-async fn take_over(store: &dyn ClusterStore) {
-    while store.linearizable_view().await.is_err() {
-        sleep(QUORUM_RETRY).await;
-    }
-
-    let untrusted = inherited::untrusted(&store.view());
-    for key in untrusted {
-        tracing::info!(
-            namespace = key.namespace(),
-            name = key.name(),
-            "removing a previous leader's volume operation, because the upgrade is not finalized"
-        );
-        while let Some(requests) = store.view().object(&key).map(|operation| inherited::removal(operation)) {
-            if let Err(status) = store.submit(requests).await {
-                tracing::warn!(name = key.name(), error = status.message(), "failed to remove a volume operation");
-                sleep(REMOVAL_RETRY).await;
-            }
-        }
     }
 }
 

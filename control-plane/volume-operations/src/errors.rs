@@ -43,9 +43,7 @@ pub fn settled<T>(decision: TaskResult<T>) -> TaskResult<Result<T, OperationErro
 impl OperationError {
     pub fn is_retryable(&self) -> bool {
         match self {
-            OperationError::Refused(_)
-            | OperationError::Cancelled
-            | OperationError::Order(OrderFailure::Unsupported(_)) => false,
+            OperationError::Refused(_) | OperationError::Cancelled => false,
             OperationError::Unavailable(_) | OperationError::Order(_) => true,
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel, CollectMap, TypedObject,
+    CollectMap, TypedObject,
     k8s_openapi::api::core::v1::PersistentVolume,
     persistent_volumes,
     resource::NODES,
@@ -51,7 +51,7 @@ impl CopyInventory {
     }
 
     pub fn find(&self, id: &str) -> Result<&StoredCopy, OperationError> {
-        let mut found = self.copies().filter(|copy| copy.id == id && !id.is_empty());
+        let mut found = self.copies().filter(|copy| copy.id == id);
         match (found.next(), found.next()) {
             (Some(copy), None) => Ok(copy),
             (Some(_), Some(_)) => Err(OperationError::Refused(format!("several copies have the id {id}"))),
@@ -72,7 +72,7 @@ impl CopyInventory {
         let mut report = CopyReport { silent: silent.collect_map(), ..CopyReport::default() };
         for copy in self.copies() {
             let mut listed = users.describe(copy);
-            // Version 0.2.0 recorded no claims, but a later copy of the volume knows it.
+            // A directory without a marker has no claim, but another copy of the volume may know it.
             let mut others = by_volume.of(&copy.handle).iter();
             listed.claim = listed.claim.or_else(|| others.find_map(|it| Some(it.marker.claim.as_ref()?.label())));
             report.copies.push(listed);
@@ -88,7 +88,7 @@ impl CopyInventory {
             }
         }
 
-        for (namespace, claims) in query.grouped.iter().filter(|_| view.level() >= ClusterLevel::FIVE) {
+        for (namespace, claims) in &query.grouped {
             for group in groups_among(view, namespace, claims) {
                 report.groups.push(group.iter().map(|claim| format!("{namespace}/{claim}")).collect());
             }

@@ -7,7 +7,6 @@ mod actions;
 mod cluster;
 mod errors;
 mod images;
-pub mod inherited;
 mod inventory;
 mod operation;
 mod orders;
@@ -29,5 +28,5 @@ pub use orders::{
     AnswerContent, FoundBackup, OrderAnswer, OrderFailure, RestoreOrder, RestoreReceipt, RoundOutcome, TransferRoute,
     VolumeOrder,
 };
-pub use requests::{cancel_operation, create_operation, mover, operations, owner_of};
+pub use requests::{cancel_operation, create_operation, mover, operations};
 pub use volume_core::VolumeCore;

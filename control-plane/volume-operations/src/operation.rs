@@ -46,7 +46,7 @@ use crate::{
 /// How long an operation is kept after it has ended.
 const RETENTION: Duration = Duration::from_hours(1);
 
-/// How long an operation may remain pending. A leader of version 0.3.0 ignores it, and it must not run weeks later.
+/// How long an operation may remain pending. After an outage of the servers, it must not run weeks later.
 const PENDING_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Decides the next step of an operation.

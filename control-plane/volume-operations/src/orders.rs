@@ -125,9 +125,6 @@ pub enum OrderFailure {
     /// The connection broke or timed out, so the order may have taken effect.
     #[error("{0}")]
     Interrupted(String),
-    /// The node's agent is too old for the order.
-    #[error("{0}")]
-    Unsupported(String),
     /// The node or the repository has answered with an error, or the client with the data is gone.
     #[error("{0}")]
     Refused(String),
@@ -190,7 +187,7 @@ impl TransferRoute {
 impl OrderFailure {
     /// Adds to the message which claim has failed.
     pub fn of_claim(mut self, claim: &str) -> OrderFailure {
-        let (Self::Unreachable(why) | Self::Interrupted(why) | Self::Unsupported(why) | Self::Refused(why)) = &mut self;
+        let (Self::Unreachable(why) | Self::Interrupted(why) | Self::Refused(why)) = &mut self;
         *why = format!("PVC {claim}: {why}");
         self
     }

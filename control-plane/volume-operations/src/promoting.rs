@@ -18,7 +18,7 @@ use copepod_controllers::storage::claim_users;
 use crate::{
     cluster::{check_reporting, is_reporting},
     errors::OperationError,
-    orders::{OrderFailure, VolumeOrder},
+    orders::VolumeOrder,
     requests::{delete_pod, mover},
     turn::Turn,
 };
@@ -43,19 +43,15 @@ pub fn advance(turn: &mut Turn<'_>, volume: &TypedObject<PersistentVolume>) -> R
     let taken = VolumeMarks::of(volume).promoted_time;
     let promote = CopyOrder::Promote { handle: record.handle.to_owned(), generation: record.generation, taken };
     let order = VolumeOrder::copy(record.node, promote);
-    let generation = match turn.ask_patiently::<u64>("promote", order.clone()) {
-        None => None,
-        Some(Ok(generation)) => Some(generation),
-        // An agent of version 0.2.0 has no standbys, and a restore has given its directory the volume's name already.
-        Some(Err(OrderFailure::Unsupported(_))) => Some(record.generation),
+    match turn.ask_patiently::<u64>("promote", order.clone()) {
+        None => (),
+        Some(Ok(generation)) => {
+            turn.submit([VolumeEdit::new().end_promotion().generation(generation).request(&mover(), volume.object())]);
+        }
         Some(Err(failure)) => {
             turn.repeat_after("promote", &order, RETRY_INTERVAL);
             return Err(failure.into());
         }
-    };
-
-    if let Some(generation) = generation {
-        turn.submit([VolumeEdit::new().end_promotion().generation(generation).request(&mover(), volume.object())]);
     }
     Ok(format!("switching to the copy on {}", record.node))
 }

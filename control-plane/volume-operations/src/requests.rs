@@ -33,10 +33,6 @@ pub fn operations<'a>(
     })
 }
 
-pub fn owner_of(view: &View, namespace: &str, claim: &str) -> Option<Arc<StoredOperation>> {
-    operations(view, Some(namespace)).find(|operation| operation.owns(claim))
-}
-
 /// Creates an operation. One that can bring a claim back also creates its namespace if that is missing.
 pub fn create_operation(view: &View, namespace: &str, name: &str, spec: &OperationSpec) -> Vec<Request> {
     let mut requests = Vec::new();

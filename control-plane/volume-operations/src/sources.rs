@@ -10,7 +10,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     persistent_volumes::claim_of_volume,
     resource::BACKUP_SCHEDULES,
-    standby::{PlannedPromotion, PromotionRequest, PromotionSource, STANDBY_LEVEL, StandbyStatus},
+    standby::{PlannedPromotion, PromotionRequest, PromotionSource, StandbyStatus},
     volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, NodeRoll, StoredCopy, VolumeRecord, judge},
     volume_state::VolumeActivity,
 };
@@ -37,7 +37,6 @@ const EXTRA_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskResult<Vec<PlannedPromotion>> {
     let view = turn.view;
-    view.level().require(STANDBY_LEVEL, "promoting a volume").map_err(OperationError::Refused)?;
     let (from, mut groups) = match &request.node {
         Some(node) => (node.clone(), groups_on(view, node)),
         None => {

@@ -168,9 +168,6 @@ impl TargetPlanner<'_> {
 }
 
 fn check_request(view: &View, request: &MoveRequest) -> TaskResult<()> {
-    // Older agents and schedulers would ignore the hold.
-    view.level().require(ClusterLevel::TWO, "moving a volume").map_err(OperationError::Refused)?;
-
     let mut named = Vec::from_iter(&request.to);
     if request.lost.is_none() {
         if let Some(rollout) = stored_upgrade(view).as_ref().and_then(UpgradeState::running) {

@@ -310,7 +310,6 @@ impl GivenOrder {
 
         match failure {
             _ if self.is_filled => false,
-            OrderFailure::Unsupported(_) => false,
             _ if failed_at < takes_over_until && self.order.changes().is_some() => true,
             OrderFailure::Unreachable(_) => is_recent,
             OrderFailure::Interrupted(_) => is_recent && !is_transfer,

@@ -175,33 +175,6 @@ fn an_uncordon_while_the_only_writer_terminates_delays_its_replacement() {
 }
 
 #[test]
-fn the_marks_of_an_earlier_client_follow_the_same_rule() {
-    let mut cluster = on_n1(
-        "deployment db 1 recreate local=n1 | deployment guarded 1 recreate budget=1 | deployment queue 3 surge=0 \
-         | deployment web 1",
-    );
-
-    // A drain that has failed stays on the node, and must not undo the marks.
-    let request = DrainRequest { pod_selector: Some("=".to_owned()), ..DrainRequest::default() };
-    assert_eq!(verdicts(&drain_n1(&mut cluster, &request)), ["n1 Refused"]);
-
-    let names = ["db", "guarded", "queue", "web"];
-    let pods: Vec<Key> = names.iter().flat_map(|name| cluster.pods(name)).map(|pod| pod.key.clone()).collect();
-    for pod in pods {
-        let mark = json!({"metadata": {"annotations": {"copepod.io/replace": "true"}}});
-        cluster.submit(&[Request::merge::<Pod>(&User::system("admin"), pod.namespace(), pod.name(), mark)]);
-    }
-    cluster.wait(180);
-    assert_eq!(names.map(|name| cluster.places(name)), ["pending", "n1", "n2 n2 n2", "n2"]);
-    assert_eq!(cluster.seen["queue"].fewest_ready, 2);
-
-    uncordon_n1(&mut cluster);
-    cluster.wait(60);
-    assert_eq!((cluster.seen["db"].most_running, cluster.n_ready("db")), (1, 1));
-    assert_eq!(cluster.seen["web"].fewest_ready, 1);
-}
-
-#[test]
 fn only_a_writer_waits_for_its_pod_if_the_node_falls_silent_during_the_eviction() {
     for (workload, places) in [("deployment app 1 surge=0", "n1 n2"), ("deployment app 1 nfs", "n1")] {
         let mut cluster = on_n1(workload);

@@ -23,12 +23,11 @@ const ROLLOUT_PAUSE: Duration = Duration::from_secs(3600);
 /// How long one step of a release's migrations pauses its namespace.
 const MIGRATION_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
-/// Returns whether no move may start anywhere. A leader of version 0.3.0 would never withdraw one that fails.
+/// Returns whether no move may start anywhere.
 ///
 /// A reboot that has stopped does not count, because it may wait forever for a machine that is lost.
 pub fn is_paused(view: &View) -> bool {
-    view.level() < ClusterLevel::FOUR
-        || !DrainingNodes::of(view).is_empty()
+    !DrainingNodes::of(view).is_empty()
         || reboot::stored(view).is_some_and(|reboot| reboot.is_active() && !reboot.has_stopped())
         || stored_upgrade(view).is_some_and(|state| state.running().is_some())
         || view.objects(&PODS, None).any(|pod| RebalancingMove::in_progress(&pod.meta).is_some())

@@ -342,7 +342,7 @@ impl Scene {
     fn of(text: &str, seed: u64) -> Scene {
         let mut cluster = Cluster::of(text, seed);
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
-        cluster.submit(&[create(namespace), ClusterLevel::FOUR.create()]);
+        cluster.submit(&[create(namespace), ClusterLevel::OLDEST.create()]);
 
         for (name, seen) in &mut cluster.seen {
             seen.fewest_ready = cluster.view.count_in(&PODS, Some(name.as_str()));

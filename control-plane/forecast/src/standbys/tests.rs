@@ -1,18 +1,13 @@
 //! The tasks that follow from claims, classes, pods and nodes.
 
-use copepod_api::{
-    ClusterLevel, EncodedObject, Op, Precondition, Resource,
-    json::set_field,
-    persistent_volumes,
-    resource::{CONFIG_MAPS, PODS},
-};
+use copepod_api::{EncodedObject, Op, Precondition, Resource, json::set_field, persistent_volumes, resource::PODS};
 use serde_json::{Value, json};
 
 use super::*;
 
 /// Lines of `node NAME ZONE [silent|cordoned]`, `claim NAME INTERVAL|-|class STANDBY|-` and `pod NAME CLAIM...`. The volumes
 /// are on n1.
-fn cluster(level: ClusterLevel, lines: &str) -> View {
+fn cluster(lines: &str) -> View {
     let mut view = View::default();
     let mut add = |resource: Resource, namespace: &str, name: &str, mut object: Value| {
         for (field, value) in [("namespace", namespace), ("name", name), ("uid", name)] {
@@ -26,7 +21,6 @@ fn cluster(level: ClusterLevel, lines: &str) -> View {
         let at = view.at();
         view.apply_op(&op, at).unwrap();
     };
-    add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": level.to_string()}}));
     add(STORAGE_CLASSES, "", "class", json!({"provisioner": LOCAL_PROVISIONER, "parameters": {"standby": "7m"}}));
     for line in lines.split(" | ") {
         let words: Vec<&str> = line.split(' ').collect();
@@ -76,7 +70,7 @@ fn cluster(level: ClusterLevel, lines: &str) -> View {
     view
 }
 
-fn tasks_at(level: ClusterLevel, lines: &str) -> Vec<String> {
+fn tasks(lines: &str) -> Vec<String> {
     let line = |task: StandbyTask| {
         let work = match task.work {
             StandbyWork::Keep(StandbyDuty { interval, standby, .. }) => format!("{interval:?} {standby:?}"),
@@ -85,11 +79,7 @@ fn tasks_at(level: ClusterLevel, lines: &str) -> Vec<String> {
         };
         format!("{}: {work}", task.claims.join(" "))
     };
-    StandbyTask::all(&cluster(level, lines)).into_iter().map(line).collect()
-}
-
-fn tasks(lines: &str) -> Vec<String> {
-    tasks_at(STANDBY_LEVEL, lines)
+    StandbyTask::all(&cluster(lines)).into_iter().map(line).collect()
 }
 
 #[test]
@@ -120,7 +110,6 @@ fn what_keeps_a_standby_from_being_made_is_named_and_removes_none() {
     let only = |found: Vec<String>| <[String; 1]>::try_from(found).unwrap()[0].clone();
     let invalid = only(tasks("node n1 z | node n2 z | claim a soon n2"));
     assert!(invalid.starts_with("a: InvalidRequest: annotation copepod.io/standby: \"soon\" is not"), "{invalid}");
-    assert!(only(tasks_at(ClusterLevel::TWO, "node n1 z | claim a 5m -")).contains("needs cluster level 3"));
     for nodes in ["node n1 z silent | node n2 z", "node n2 z"] {
         assert!(only(tasks(&format!("{nodes} | claim a 5m n2"))).contains("`copepod volume promote --node n1`"));
     }
@@ -128,7 +117,7 @@ fn what_keeps_a_standby_from_being_made_is_named_and_removes_none() {
 
 #[test]
 fn a_held_volume_is_not_known_to_be_on_its_node() {
-    let mut view = cluster(STANDBY_LEVEL, "node n1 a | claim c 5m -");
+    let mut view = cluster("node n1 a | claim c 5m -");
     let doubt = |view: &View| VolumeGroup::of(view, "d", &["c".to_owned()]).unwrap().doubt_about_node(view);
     assert_eq!(doubt(&view), None);
     let key = Key::new(PERSISTENT_VOLUMES, "", "c");
@@ -142,7 +131,7 @@ fn a_held_volume_is_not_known_to_be_on_its_node() {
 #[test]
 fn a_standby_goes_to_another_zone_if_a_node_there_can_take_it() {
     let place = |nodes: &str, excluded: &[&str]| {
-        let view = cluster(STANDBY_LEVEL, &format!("node n1 a{nodes} | claim c 5m - | pod p c"));
+        let view = cluster(&format!("node n1 a{nodes} | claim c 5m - | pod p c"));
         let excluded: Vec<String> = excluded.iter().map(|node| (*node).to_owned()).collect();
         VolumeGroup::of(&view, "d", &["c".to_owned()])
             .unwrap()

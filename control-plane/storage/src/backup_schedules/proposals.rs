@@ -29,7 +29,7 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     let stored = base.map(|base| seal::unseal(&base, &name, &backups.keys)).transpose();
     let stored = stored.map_err(|error| Status::new(409, INVALID_SEAL_REASON, error.to_string()))?;
 
-    spec.check(view.level(), Timestamp::now()).map_err(Status::bad_request)?;
+    spec.check(Timestamp::now()).map_err(Status::bad_request)?;
     let access = access.apply_to(stored.unwrap_or_default(), &spec.destination);
     let access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;
 

@@ -134,7 +134,7 @@ pub(super) async fn report(
     Ok(())
 }
 
-/// Adds or replaces a condition. `BackedUp` stays the first, where earlier versions and scripts read it.
+/// Adds or replaces a condition. `BackedUp` stays the first, where scripts read it.
 fn set_condition(conditions: &mut Vec<Value>, schedule: &Object, [type_, status, reason, message]: [&str; 4]) {
     let unchanged = conditions.iter().find(|it| it["type"] == type_ && it["status"] == status);
     let now = time::rfc3339(Timestamp::now());

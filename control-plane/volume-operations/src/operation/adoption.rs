@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Request, TypedObject,
+    DeleteOptions, Key, Request, TypedObject,
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::StorageClass,
@@ -174,7 +174,7 @@ fn find_siblings(
     chosen: &StoredCopy,
 ) -> TaskResult<Vec<(String, StoredCopy)>> {
     // The survey finds the newest copy of each volume.
-    if step.view.level() < ClusterLevel::FIVE || step.spec.requested_by == SURVEY_REQUESTER {
+    if step.spec.requested_by == SURVEY_REQUESTER {
         return Ok(Vec::new());
     }
 
@@ -355,10 +355,6 @@ fn adopt(step: &mut OperationStep<'_, '_>, member: &OperationMember, id: &str) -
     let OperationStatus { to, generation, .. } = &step.operation.status;
     let (claim, volume) = step.owned(member)?;
     let Some(record) = VolumeRecord::of(&volume) else { return refuse("the PVC's volume is not a local one") };
-    // A leader of version 0.3.0 may have finished the adoption, and pods may have written to another copy since.
-    if record.generation >= *generation {
-        return refuse("the volume has changed meanwhile");
-    }
     check_reporting(step.view, to)?;
 
     let namespace = step.view.object(&Key::new(NAMESPACES, "", step.namespace));
@@ -397,7 +393,7 @@ fn copies_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str) -> TaskR
 }
 
 fn copy_on(step: &mut OperationStep<'_, '_>, label: &str, node: &str, id: &str) -> TaskResult<StoredCopy> {
-    match copies_on(step, label, node)?.into_iter().find(|copy| copy.id == id && !id.is_empty()) {
+    match copies_on(step, label, node)?.into_iter().find(|copy| copy.id == id) {
         Some(copy) => Ok(copy),
         None => refuse(format!("node {node} has no copy {id}")),
     }

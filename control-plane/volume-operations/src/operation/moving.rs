@@ -28,7 +28,7 @@ use crate::{
     cluster::{check_free, check_reporting, records, volume_names},
     errors::{Halt, OperationError, TaskResult, refuse},
     images::images_of,
-    orders::{OrderFailure, RoundOutcome, TransferRoute, VolumeOrder},
+    orders::{RoundOutcome, TransferRoute, VolumeOrder},
     requests::{delete_pod, mover},
     rounds::GroupStandbys,
     targets::plan_moves,
@@ -124,7 +124,7 @@ fn begin(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
 fn acquire(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskResult<()> {
     for name in group.volumes.keys() {
         check_free(step.view, step.namespace, name, &[])?;
-        // This changes nothing, but fails if a client of version 0.3.0 has begun a restore meanwhile.
+        // This changes nothing, but fails if the claim has got a mark meanwhile, which its users may set.
         if let Some(claim) = step.claim(name) {
             step.edit_claim(&claim, ClaimEdit::new());
         }
@@ -253,7 +253,7 @@ fn pull_images(step: &mut OperationStep<'_, '_>, group: &VolumeGroup) -> TaskRes
     }
 
     match step.turn.ask_patiently::<()>("images", order) {
-        Some(Ok(()) | Err(OrderFailure::Unsupported(_))) => Ok(()),
+        Some(Ok(())) => Ok(()),
         Some(Err(failure)) => Err(failure.into()),
         None => {
             // A pod that starts during the transfer must not interrupt it.

@@ -3,7 +3,6 @@
 //! The previous copy has an earlier generation from then on, and stays on its node until somebody deletes it.
 
 use copepod_api::{
-    standby::STANDBY_LEVEL,
     time::rfc3339,
     volume_operations::OperationPhase,
     volume_state::{ClaimEdit, ClaimMarks},
@@ -31,7 +30,6 @@ pub fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
 /// Returns the group and its target, and fails unless the group is still the one that the user has agreed on.
 pub fn agreed_group(step: &OperationStep<'_, '_>) -> TaskResult<(VolumeGroup, String)> {
     let consent = &step.spec.consent;
-    step.view.level().require(STANDBY_LEVEL, "promoting a volume").map_err(OperationError::Refused)?;
     let (Some(from), Some(to), Some(_)) = (&consent.gives_up_node, &step.spec.node, consent.loses_writes_since) else {
         return refuse("a promotion needs a target, and consent to lose writes; use `copepod volume promote`");
     };

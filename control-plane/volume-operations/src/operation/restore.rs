@@ -4,9 +4,9 @@
 //! Only when all claims have their data do the pods stop, and `Switch` then takes a rename for each. A restore that
 //! ends earlier changes no claim, and a new leader repeats only unfinished transfers.
 //!
-//! Some files cannot be staged: those of a volume that is not a plain local directory, those that need the room of the
-//! old files, and all below cluster level 5. The node then replaces the files when it receives the end of the stream,
-//! which is sent only in `Switch`. If the old files are discarded, which the first record causes, the whole stream is.
+//! Some files cannot be staged: those of a volume that is not a plain local directory, and those that need the room of
+//! the old files. The node then replaces the files when it receives the end of the stream, which is sent only in
+//! `Switch`. If the old files are discarded, which the first record causes, the whole stream is.
 
 mod orders;
 mod plan;
@@ -14,7 +14,7 @@ mod plan;
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Object, Request,
+    DeleteOptions, Object, Request,
     json::list_at,
     k8s_openapi::api::core::v1::PersistentVolumeClaim,
     volume_copies::{CopyOrder, CopyRole, VolumeRecord},
@@ -183,11 +183,8 @@ fn delete_if_new(step: &mut OperationStep<'_, '_>, member: &OperationMember) -> 
 
 fn fill(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     if transfer(step)? {
-        // A volume of NFS or CSI is written through a pod, which therefore stops only in `Switch`. So do all
-        // pods while a leader of version 0.4.0 could take over, because its restores have no `Hold`.
-        let can_hold = restarts_pods(step.spec)
-            && step.view.level() >= ClusterLevel::FIVE
-            && claims_on_nodes(step).len() == step.status.members.len();
+        // A volume of NFS or CSI is written through a pod, which therefore stops only in `Switch`.
+        let can_hold = restarts_pods(step.spec) && claims_on_nodes(step).len() == step.status.members.len();
         step.enter(if can_hold { OperationPhase::Hold } else { OperationPhase::Switch });
     }
     Ok(())
@@ -245,7 +242,7 @@ fn stop_pods(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
         }
         for pod in &bound {
             let is_expected = pods::plan_replacement(step, pod) && pod.facts().is_ready;
-            step.status.n_expected_pods += usize::from(is_expected && step.view.level() >= ClusterLevel::FIVE);
+            step.status.n_expected_pods += usize::from(is_expected);
         }
     }
     if let Err(halt) = pods::stop(step, &claims) {

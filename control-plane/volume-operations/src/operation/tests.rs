@@ -3,12 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Status, Timestamp,
+    EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Status, Timestamp,
     json::text_at,
     patch, persistent_volumes,
     resource::{
-        BACKUP_SCHEDULES, CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS,
-        STORAGE_CLASSES,
+        BACKUP_SCHEDULES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
     },
     standby::{PlannedPromotion, PromotionRequest},
     volume_copies::{CopyMarker, CopyOrder, CopyRole, StandbyMarker, StoredCopy},
@@ -26,7 +25,6 @@ use serde_json::{Value, json};
 use super::arrival::{PodArrival, judge};
 use crate::{
     actions::{VolumeAction, VolumeEvent, VolumeQuery, VolumeReply, WorkId},
-    inherited,
     orders::{FoundBackup, OrderAnswer, OrderFailure, RestoreReceipt, VolumeOrder},
     requests::{SURVEY_REQUESTER, cancel_operation, mover, operations},
     tasks::TaskTable,
@@ -42,6 +40,8 @@ struct Scene {
     uptime: Duration,
     generation_on_n1: u64,
     is_absent_on_n1: bool,
+    /// Whether the nodes can keep the files of a restore aside until its switch.
+    can_stage: bool,
     /// What the nodes list besides their copy of `data`.
     other_copies: Vec<StoredCopy>,
     /// The orders that change copies.
@@ -51,7 +51,6 @@ struct Scene {
 impl Scene {
     fn new(kind: &str) -> Scene {
         let mut scene = Scene::default();
-        scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": "3"}}));
         for node in ["n1", "n2"] {
             scene.add(NODES, "", node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
         }
@@ -154,7 +153,8 @@ impl Scene {
 
         let answer = match order {
             VolumeOrder::Restore(order) if order.check || order.stages => {
-                OrderAnswer::Restored(RestoreReceipt { node: order.node, notes: Vec::new(), stages: order.stages })
+                let stages = order.stages && self.can_stage;
+                OrderAnswer::Restored(RestoreReceipt { node: order.node, notes: Vec::new(), stages })
             }
             VolumeOrder::Restore(_) | VolumeOrder::Mirror { .. } => {
                 return self.table.update_order(id, |given| given.is_filled = true);
@@ -544,21 +544,6 @@ fn a_lasting_server_error_is_reported_and_retried_with_backoff() {
 }
 
 #[test]
-fn a_new_leader_keeps_operations_only_from_level_four() {
-    for (level, n_kept) in [("3", 0), ("4", 1)] {
-        let mut scene = Scene::new("adoption");
-        scene.run_until(Hold);
-        scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": level}}));
-
-        let view = scene.view();
-        for key in inherited::untrusted(&view) {
-            inherited::removal(view.object(&key).unwrap()).into_iter().for_each(|request| scene.apply(request));
-        }
-        assert_eq!(scene.view().count(&VOLUME_OPERATIONS), n_kept);
-    }
-}
-
-#[test]
 fn a_volume_moves_without_a_transfer_unless_it_gets_a_directory_before_the_switch() {
     let key = Key::new(PERSISTENT_VOLUMES, "", "pv");
     for (unused_until, log) in [(Pending, MOVE), (Final, MOVE), (Done, "")] {
@@ -682,7 +667,7 @@ fn the_copies_that_the_user_chooses_replace_the_siblings() {
     let replaced =
         [("first-data", "pv", 5), ("second-data", "pv", 9), ("first-up", "pv-up", 9), ("old-up", "pv-up", 2)];
     for ids in [["first-data", "first-up"], ["second-data", "old-up"], ["on-n1", "first-up"]] {
-        let mut scene = scene_at_level("adoption", "5");
+        let mut scene = Scene::new("adoption");
         add_companion(&mut scene);
         for (id, handle, generation) in replaced {
             let marker =
@@ -702,7 +687,7 @@ fn the_copies_that_the_user_chooses_replace_the_siblings() {
 
 #[test]
 fn a_restore_whose_pod_crashes_says_how_to_get_the_previous_files() {
-    let mut scene = scene_at_level("restore", "5");
+    let mut scene = Scene { can_stage: true, ..Scene::new("restore") };
     let pod = add_running_pod(&mut scene);
     scene.objects.get_mut(&pod).unwrap()["status"]["containerStatuses"][0]["restartCount"] = json!(9);
     let operation = scene.objects.get_mut(&Key::new(VOLUME_OPERATIONS, "shop", "op")).unwrap();
@@ -730,12 +715,6 @@ fn an_operation_on_a_part_of_a_group_names_the_rest() {
     }
 }
 
-fn scene_at_level(kind: &str, level: &str) -> Scene {
-    let mut scene = Scene::new(kind);
-    scene.add(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": level}}));
-    scene
-}
-
 /// Adds a running pod without a controller, and returns its key.
 fn add_running_pod(scene: &mut Scene) -> Key {
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
@@ -752,7 +731,7 @@ fn a_restore_in_use_stops_the_pod_between_transfer_and_switch_and_creates_it_aga
         ("Always", true, Cancelled, "fill n1"),
         ("Never", false, Done, "fill n1, installStaged n1"),
     ] {
-        let mut scene = scene_at_level("restore in use", "5");
+        let mut scene = Scene { can_stage: true, ..Scene::new("restore in use") };
         let pod = add_running_pod(&mut scene);
         scene.objects.get_mut(&pod).unwrap()["spec"]["restartPolicy"] = json!(policy);
         scene.run_until(Hold);
@@ -773,27 +752,34 @@ fn a_restore_in_use_stops_the_pod_between_transfer_and_switch_and_creates_it_aga
 }
 
 #[test]
-fn below_level_five_a_restore_stops_pods_in_its_switch_and_only_if_they_have_a_controller() {
-    let mut scene = scene_at_level("restore in use", "4");
-    add_running_pod(&mut scene);
-    scene.assert_end(Failed, "n1", None, "");
-
-    let mut scene = scene_at_level("restore in use", "4");
+fn a_restore_in_use_that_is_not_staged_finishes_its_transfer_after_the_pod_has_stopped() {
+    let mut scene = Scene::new("restore in use");
     let pod = add_running_pod(&mut scene);
-    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set", "controller": true});
-    scene.objects.get_mut(&pod).unwrap()["metadata"]["ownerReferences"] = json!([owner]);
-    scene.run_until(Hold);
-    assert_eq!(scene.operation().status.phase, Switch);
-
-    scene.decide().into_iter().for_each(|action| scene.execute(action));
+    scene.run_until(Switch);
     assert!(!scene.objects.contains_key(&pod));
     assert_eq!(scene.log, ["fill n1"]);
+
+    scene.assert_end(Done, "n1", None, "fill n1, finish");
+}
+
+/// Version 0.4.0 has no `Hold` for a restore, so the operation that it stored reaches `Switch` while the pod runs.
+#[test]
+fn a_restore_that_was_stored_without_a_hold_stops_its_pod_in_the_switch() {
+    let mut scene = Scene::new("restore in use");
+    let pod = add_running_pod(&mut scene);
+    scene.run_until(Hold);
+    scene.objects.get_mut(&Key::new(VOLUME_OPERATIONS, "shop", "op")).unwrap()["status"]["phase"] = json!("Switch");
+
+    let mut scene = Scene { objects: scene.objects, ..Scene::default() };
+    scene.decide().into_iter().for_each(|action| scene.execute(action));
+    assert!(!scene.objects.contains_key(&pod));
+    assert!(scene.log.is_empty());
     scene.assert_end(Done, "n1", None, "fill n1, finish");
 }
 
 #[test]
 fn a_cancelled_restore_deletes_only_the_unused_claims_that_it_has_created() {
-    let mut scene = scene_at_level("restore", "5");
+    let mut scene = Scene { can_stage: true, ..Scene::new("restore") };
     scene.add(STORAGE_CLASSES, "", "local", json!({"provisioner": "local.copepod.io"}));
     let saved = json!({"spec": {"storageClassName": "local"}});
     scene.add(PERSISTENT_VOLUME_CLAIMS, "shop", "pending", saved.clone());

@@ -71,7 +71,6 @@ pub fn newer_former_copy(
         matches!(copy.marker.role, CopyRole::Live | CopyRole::Moved | CopyRole::Abandoned)
             && !record.names(copy)
             && !copy.is_empty
-            && !copy.id.is_empty()
     };
     let newest = copies.iter().copied().filter(is_former).max_by_key(|copy| copy.since)?;
     let since = newest.since.filter(|since| Some(*since) > taken)?;

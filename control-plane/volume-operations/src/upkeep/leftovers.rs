@@ -1,7 +1,7 @@
 //! Cleans up after operations: releases their volumes, finishes their promotions, and retires the copies they have left.
 //!
-//! Only the marks of the PV count. So the same code takes over from an operation that has ended or was deleted, and
-//! from a leader of version 0.3.0, which stored no operations.
+//! Only the marks of the PV count. So the same code takes over from an operation that has ended or was deleted, as by
+//! a restore or a conversion of the state.
 
 use std::time::Duration;
 
@@ -119,7 +119,6 @@ fn set_aside(
     if !is_replaced {
         let copies = match list_copies(turn, label, node, false)? {
             Ok(copies) => copies,
-            Err(OrderFailure::Unsupported(_)) => Vec::new(),
             Err(failure) => return Some(Err(failure)),
         };
         if copies.iter().any(|copy| copy.handle == record.handle && was_used(copy))

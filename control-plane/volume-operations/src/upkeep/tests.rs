@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, mem, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Timestamp, patch,
+    EncodedObject, Key, Object, Patch, Request, RequestAction, Resource, Revision, Timestamp, patch,
     persistent_volumes,
-    resource::{CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+    resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     standby::{STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
     volume_copies::{CopyOrder, CopyRole, HAS_VOLUMES_ANNOTATION, StandbyMarker, StoredCopy},
     volume_operations::VOLUME_OPERATIONS,
@@ -43,7 +43,6 @@ struct Scene {
 impl Scene {
     fn new(marks: VolumeEdit) -> Scene {
         let mut scene = Scene { copies: vec![copy_on("n1", "pv", CopyRole::Live, 5, "shop")], ..Scene::default() };
-        scene.put(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, json!({"data": {"level": "3"}}));
         scene.put(NAMESPACES, "", "shop", json!({}));
         for node in ["n1", "n2"] {
             scene.put(NODES, "", node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));

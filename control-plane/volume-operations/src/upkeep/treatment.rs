@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Timestamp, TypedObject,
+    Key, Object, Timestamp, TypedObject,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
     resource::NAMESPACES,
@@ -159,12 +159,10 @@ impl VolumeCase<'_> {
         self.view.object(&Key::new(NAMESPACES, "", self.claim.as_ref()?.key().namespace())).map(Arc::as_ref)
     }
 
-    /// Returns whether a marker is missing the volume's claim or the UID of its namespace. An agent of version 0.3.0
-    /// does not store the UID, and would be asked forever.
+    /// Returns whether a marker is missing the volume's claim or the UID of its namespace.
     fn needs_claim(&self, recorded: Option<&CopyClaim>) -> bool {
         let Some(recorded) = recorded else { return self.claim.is_some() };
         self.namespace().is_some_and(|namespace| recorded.namespace_uid.as_ref() != Some(&namespace.meta.uid))
-            && self.view.level() >= ClusterLevel::FOUR
     }
 
     fn bound_pods(&self) -> impl Iterator<Item = Arc<Object>> {
@@ -177,7 +175,7 @@ impl VolumeCase<'_> {
     fn confirm(&self, generation: u64) -> VolumeTreatment {
         let marks = VolumeMarks::of(self.volume);
         let mut treatment = VolumeTreatment::editing(VolumeEdit::new().verified().generation(generation));
-        for copy in self.copies.iter().filter(|copy| !copy.id.is_empty() && !copy.marker.role.is_set_aside()) {
+        for copy in self.copies.iter().filter(|copy| !copy.marker.role.is_set_aside()) {
             let (handle, marker) = (copy.handle.clone(), &copy.marker);
             let order = if self.record.names(copy) {
                 let is_due = marker.generation.is_none() || self.needs_claim(marker.claim.as_ref());
@@ -212,7 +210,7 @@ impl VolumeCase<'_> {
             keep.unwrap_or_default()
         ));
         // The hold has to outlast the other node's next absence.
-        let own = self.own().filter(|own| self.is_newer(other) && own.marker.successor.is_none() && !own.id.is_empty());
+        let own = self.own().filter(|own| self.is_newer(other) && own.marker.successor.is_none());
         treatment.orders.extend(own.filter(|own| own.marker.generation < other.marker.generation).map(|own| {
             let successor =
                 CopySuccessor { node: other.node.clone(), generation: other.marker.generation.unwrap_or(0) };
@@ -277,7 +275,7 @@ fn way_on(record: &VolumeRecord<'_>, copies: &[&StoredCopy], claim: Option<&Key>
         let taken = copy.marker.standby.as_ref().map(|standby| standby.taken);
         (generation, taken.is_none(), taken, record.names(copy))
     };
-    let best = copies.iter().copied().filter(|copy| !copy.id.is_empty()).filter(is_whole).max_by_key(recency)?;
+    let best = copies.iter().copied().filter(is_whole).max_by_key(recency)?;
     let standby = best.marker.standby.as_ref().filter(|standby| standby.generation >= record.generation);
     // A promotion takes a volume to another node, so a standby on the PV's own node has to be adopted.
     Some(match standby.filter(|_| best.node != record.node).zip(claim) {

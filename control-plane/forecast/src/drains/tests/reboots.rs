@@ -288,7 +288,7 @@ impl Fleet {
     fn rebooting(text: &str, seed: u64) -> Fleet {
         let mut cluster = Cluster::of(text, seed);
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
-        cluster.submit(&[create(namespace), ClusterLevel::FOUR.create()]);
+        cluster.submit(&[create(namespace), ClusterLevel::OLDEST.create()]);
         cluster.seen.clear();
 
         let request = plan(&cluster).unwrap().request;

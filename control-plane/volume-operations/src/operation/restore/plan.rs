@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, TypedObject,
+    TypedObject,
     k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
     persistent_volumes::LOCAL_PROVISIONER,
     volume_copies::{CopyClaim, VolumeRecord},
@@ -13,13 +13,13 @@ use copepod_api::{
 use copepod_forecast::{StandbyNodeState, companions};
 
 use super::{
-    orders::{copies_on_target, is_held_late, is_on_node, order_for, require, restarts_pods},
+    orders::{copies_on_target, is_held_late, is_on_node, order_for, require},
     running_pods,
 };
 use crate::{
     cluster::{check_free, check_reporting, node_key, volume_names},
     errors::{TaskResult, refuse},
-    operation::{groups, pods, promotion, step::OperationStep},
+    operation::{groups, promotion, step::OperationStep},
     orders::{FoundBackup, RestoreOrder, RestoreReceipt, VolumeOrder},
     targets::{take_room, total_size},
 };
@@ -44,7 +44,6 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
     };
 
     let claims = Vec::from_iter(members.iter().map(|member| member.claim.clone()));
-    let can_stage = step.view.level() >= ClusterLevel::FIVE;
 
     // The first refusal is the only one reported. That of a volume on a node suggests `--in-use`, with which the other
     // volumes would be written under their running pods, so those are checked first.
@@ -64,13 +63,13 @@ fn plan(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {
             member.is_new = step.claim(&member.claim).is_none();
             if let Some(node) = provision(step, member)? {
                 local.push((member.claim.clone(), node.clone()));
-                member.staged_on = (can_stage && !step.spec.consent.discard_old_files).then(|| node.clone());
+                member.staged_on = (!step.spec.consent.discard_old_files).then(|| node.clone());
                 nodes.insert(node);
             }
             continue;
         };
 
-        let RestoreReceipt { node, stages, .. } = check_volume(step, member, &volume, can_stage)?;
+        let RestoreReceipt { node, stages, .. } = check_volume(step, member, &volume)?;
         if VolumeRecord::of(&volume).is_some() {
             local.push((member.claim.clone(), node.clone()));
         }
@@ -134,7 +133,6 @@ fn check_volume(
     step: &mut OperationStep<'_, '_>,
     member: &OperationMember,
     volume: &TypedObject<PersistentVolume>,
-    stages: bool,
 ) -> TaskResult<RestoreReceipt> {
     let consent = &step.spec.consent;
     let claim = &member.claim;
@@ -142,21 +140,12 @@ fn check_volume(
         return refuse(format!("PVC {claim} has another volume now; run the command again"));
     }
 
-    // A leader of version 0.4.0 would not create such a pod again.
-    if restarts_pods(step.spec) && is_on_node(volume) && step.view.level() < ClusterLevel::FIVE {
-        let bound = pods::bound(step, std::slice::from_ref(claim));
-        if let Some(pod) = bound.iter().find(|pod| pod.meta.controller().is_none() && !pod.meta.is_terminating()) {
-            let pod = pod.key.name();
-            return refuse(format!("pod {pod} has no controller to recreate it; delete it, or finalize the upgrade"));
-        }
-    }
-
     // A dry run reports the pods instead of failing, so that the user can be asked about them.
     let reports_pods =
         step.is_dry_run() && is_on_node(volume) && !running_pods(step, std::slice::from_ref(claim)).is_empty();
     let order = RestoreOrder {
         check: true,
-        stages,
+        stages: true,
         in_use: consent.in_use || reports_pods,
         ..order_for(step, member, volume)?
     };

@@ -1,7 +1,7 @@
 //! Keeps one repeating VolumeOperation for each group of claims with a standby.
 //!
-//! The request and the time of the data stay on the claims, where version 0.3.0 has them too. So the operation does not
-//! change with every round, and rounds continue if it cannot be written.
+//! The request and the time of the data stay on the claims. So the operation does not change with every round, and
+//! rounds continue if it cannot be written.
 
 use std::collections::BTreeSet;
 
