@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Event;
 
-use crate::{REFUSAL_ANNOTATION, RefusalCause, Timestamp, earlier_releases};
+use crate::{REFUSAL_ANNOTATION, RefusalCause, Timestamp, kubernetes_messages};
 
 /// The reason of an event about a failed probe. Its `action` is `LivenessProbe`, `ReadinessProbe` or `StartupProbe`.
 pub const UNHEALTHY: &str = "Unhealthy";
@@ -31,7 +31,7 @@ pub fn failed_probe(event: &Event) -> Option<&str> {
     match &event.action {
         _ if reason(event) != UNHEALTHY => None,
         Some(action) => action.strip_suffix("Probe"),
-        None => earlier_releases::failed_probe(message(event)),
+        None => kubernetes_messages::failed_probe(message(event)),
     }
 }
 
@@ -43,6 +43,6 @@ pub fn is_refusal(event: &Event) -> bool {
 pub fn refusal_cause(event: &Event) -> Option<RefusalCause> {
     match event.metadata.annotations.as_ref().and_then(|annotations| annotations.get(REFUSAL_ANNOTATION)) {
         Some(reason) => RefusalCause::from_reason(reason),
-        None => earlier_releases::refusal_cause(message(event)),
+        None => kubernetes_messages::refusal_cause(message(event)),
     }
 }

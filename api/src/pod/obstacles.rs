@@ -3,12 +3,12 @@
 //! `state.waiting.reason` has only the few values of Kubernetes, which kubectl prints: a missing image and a registry
 //! that is down are both `ErrImagePull`. So for as long as a pull or a volume fails, the pod has one more condition,
 //! `image.copepod.io/CONTAINER` or `volume.copepod.io/VOLUME`, which is `False` and has the kind of failure as its
-//! reason. A long download shows its progress there too. Servers store these conditions from cluster level 3 on, because version 0.2.0 would never remove them.
+//! reason. A long download shows its progress there too. A kubelet writes no such conditions.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use crate::earlier_releases;
 pub use crate::failure_kinds::{PullFailureKind, VolumeFailureKind};
+use crate::kubernetes_messages;
 
 const IMAGE_CONDITION_PREFIX: &str = "image.copepod.io/";
 const VOLUME_CONDITION_PREFIX: &str = "volume.copepod.io/";
@@ -40,16 +40,12 @@ impl StartObstacle {
                 let reported = reasons(pod, IMAGE_CONDITION_PREFIX).find(|(name, _)| *name == container.name);
                 Some(StartObstacle::Image(match reported {
                     Some((_, reason)) => PullFailureKind::from_reason(reason),
-                    None => earlier_releases::pull_failure(message, &container.image),
+                    None => kubernetes_messages::pull_failure(message, &container.image),
                 }))
             }
             "ContainerCreating" | "PodInitializing" => {
-                let reported = reasons(pod, VOLUME_CONDITION_PREFIX).next();
-                let (volume, kind) = match reported {
-                    Some((volume, reason)) => (volume, VolumeFailureKind::from_reason(reason)),
-                    None => earlier_releases::volume_failure(message)?,
-                };
-                Some(StartObstacle::Volume { volume: volume.to_owned(), kind })
+                let (volume, reason) = reasons(pod, VOLUME_CONDITION_PREFIX).next()?;
+                Some(StartObstacle::Volume { volume: volume.to_owned(), kind: VolumeFailureKind::from_reason(reason) })
             }
             "CreateContainerConfigError" | "RunContainerError" => Some(StartObstacle::Config),
             "CreateContainerError" => Some(StartObstacle::Runtime),

@@ -16,7 +16,6 @@ use super::{HELD_CONDITION, ROLLED_BACK_CONDITION, min_uptime, uptime_due};
 use crate::{
     Object, Timestamp,
     compose::{self, tasks},
-    earlier_releases,
     pod::{
         obstacles::{self, PullFailureKind, StartObstacle},
         status,
@@ -69,10 +68,7 @@ impl<'a> RolloutFailure<'a> {
         let failed =
             conditions.find(|it| it.type_ == "Progressing" && it.reason.as_deref() == Some(DEADLINE_EXCEEDED))?;
         let message = failed.message.as_deref().unwrap_or_default();
-        Some(match is_marked || earlier_releases::is_rollback(message) {
-            true => RolloutFailure::RolledBack(message),
-            false => RolloutFailure::TimedOut(message),
-        })
+        Some(if is_marked { RolloutFailure::RolledBack(message) } else { RolloutFailure::TimedOut(message) })
     }
 
     pub fn message(self) -> &'a str {
@@ -404,7 +400,6 @@ mod tests {
             WorkloadDelay::of_deployment(&deployment(status)).map(|delay| delay.outlook)
         };
         assert_eq!(outlook("any words", true), Some(RolloutOutlook::Hopeless));
-        assert_eq!(outlook("Revision 2 failed: x. Rolled back to revision 1.", false), Some(RolloutOutlook::Hopeless));
         assert_eq!(outlook("ReplicaSet \"web-1\" has timed out progressing.", false), None);
     }
 

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     Key, Object, Resource, Timestamp,
     compose::PROJECT_LABEL,
-    config_copies, earlier_releases,
+    config_copies,
     persistent_volumes::{self, STORAGE_PROVISIONER_ANNOTATIONS},
     resource::{
         CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
@@ -169,11 +169,7 @@ pub fn rollout_failure(workload: &Object) -> Option<RolloutFailure<'_>> {
 
 /// Returns the pod and the container whose crash has failed the newest revision of a Deployment.
 pub fn failed_container<'a>(objects: &'a dyn WorkloadObjects, deployment: &Object) -> Option<(&'a str, &'a str)> {
-    let marks = &present_replica_set(objects, deployment)?.meta.annotations;
-    match marks.get(FAILED_CONTAINER) {
-        Some(place) => place.split_once('/'),
-        None => earlier_releases::failed_container(marks.get(FAILURE)?),
-    }
+    present_replica_set(objects, deployment)?.meta.annotations.get(FAILED_CONTAINER)?.split_once('/')
 }
 
 /// Returns some pods of the newest template that are not ready. Older pods may be broken, which is often why it came.

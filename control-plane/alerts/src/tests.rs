@@ -182,6 +182,9 @@ fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
     let killed = json!({"exitCode": 137, "reason": "OOMKilled", "finishedAt": at(700)});
     let recovered = json!({"ready": true, "restartCount": 1, "state": {"running": {"startedAt": at(700)}}, "lastState": {"terminated": killed}});
     let unpulled = json!({"state": {"waiting": {"reason": "ErrImagePull", "message": "not found"}}});
+    let mut rolled_back = with_condition("Progressing", "False", "ProgressDeadlineExceeded", "Revision 2 failed");
+    let mark = json!({"type": copepod_api::rollouts::ROLLED_BACK_CONDITION, "status": "True"});
+    rolled_back["status"]["conditions"].as_array_mut().unwrap().push(mark);
     let overdue =
         json!({"spec": {"schedule": "* * * * *", "timeZone": "UTC"}, "status": {"lastSuccessfulTime": at(0)}});
     let table = [
@@ -207,16 +210,7 @@ fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
             "KubeDeploymentRolloutStuck deployment/api in shop",
             "undo",
         ),
-        (
-            deployment(
-                "Progressing",
-                "False",
-                "ProgressDeadlineExceeded",
-                "Revision 2 failed: x. Rolled back to revision 1.",
-            ),
-            "DeploymentRolledBack deployment/api in shop",
-            "restart",
-        ),
+        (object("Deployment.apps", "api", rolled_back), "DeploymentRolledBack deployment/api in shop", "restart"),
         (
             object("Job.batch", "j", with_condition("Failed", "True", "", "")),
             "KubeJobFailed job/j in shop",

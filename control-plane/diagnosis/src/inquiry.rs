@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use copepod_api::{
-    Key, Object, RefusalCause, Resource, Timestamp, TypedResource, earlier_releases, events,
+    Key, Object, RefusalCause, Resource, Timestamp, TypedResource, kubernetes_messages, events,
     k8s_openapi::api::core::v1::Event,
     resource::{EVENTS, NAMESPACES, REPLICA_SETS},
 };
@@ -129,7 +129,7 @@ impl<'a> Inquiry<'a> {
         let refusals = sets.chain([object]).flat_map(|owner| self.events(owner)).filter(events::is_refusal);
         let cause = match refusals.max_by_key(events::last_time) {
             Some(event) => events::refusal_cause(&event),
-            None => earlier_releases::refusal_cause(message),
+            None => kubernetes_messages::refusal_cause(message),
         };
         refusal(object, message, cause)
     }

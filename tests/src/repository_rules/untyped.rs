@@ -15,7 +15,7 @@ use super::{
 
 /// The files that may search a message, and whose words they read.
 const READERS_OF_MESSAGES: &[(&str, &str)] = &[
-    ("api/src/earlier_releases.rs", "servers and agents of earlier releases"),
+    ("api/src/kubernetes_messages.rs", "Kubernetes and container runtimes"),
     ("cli/client/src/error/foreign_messages.rs", "Kubernetes and container runtimes"),
     ("node-agent/backends/src/cri/pull_failure.rs", "containerd and CRI-O"),
     ("node-agent/backends/src/node_credentials.rs", "Docker's credential helpers"),
@@ -107,7 +107,7 @@ fn panicking_indexes(code: &str) -> Vec<usize> {
 fn no_decision_is_read_from_a_message() {
     hold(
         "messages are for people; code decides by a type, a reason or a cause of a Status",
-        "keep the error's type, or give it a reason; the texts of other programs and earlier releases have their own files",
+        "keep the error's type, or give it a reason; the texts of other programs have their own files",
         matches_outside(READERS_OF_MESSAGES, &message_search()),
     );
 }

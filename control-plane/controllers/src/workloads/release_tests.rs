@@ -218,7 +218,6 @@ fn what_may_pass_gets_time() {
         (running, 30),
         (waiting("ErrImagePull", "timed out"), 600),
         (waiting("ErrImagePull", "r.example/pages/access-denied:2: connection refused"), 600),
-        (waiting("ContainerCreating", "volume \"v\": secret \"a\" not found"), 10),
         (waiting("ContainerCreating", "network interface eth0 not found"), 600),
     ] {
         let mut world = guarded("1");
@@ -231,6 +230,25 @@ fn what_may_pass_gets_time() {
         world.pass(1);
         assert_eq!(world.summary_of("pods"), "pod of timed:1", "{seconds}");
     }
+}
+
+#[test]
+fn a_volume_without_its_source_fails_the_release_early() {
+    let mut world = guarded("1");
+    world.release(WEB, "broken:1");
+    let pod = world.view.objects(&PODS, None).find(|pod| pod.value()["spec"]["containers"][0]["image"] == "broken:1");
+    let key = pod.unwrap().key.to_string();
+    world.edit(&key, |pod| {
+        let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        conditions.push(json!({"type": "volume.copepod.io/v", "status": "False", "reason": "SourceNotFound"}));
+        pod["status"]["conditions"] = conditions.into();
+    });
+    world.report("broken:1", json!({"name": "c", "state": {"waiting": {"reason": "ContainerCreating"}}}));
+
+    world.pass(9);
+    assert!(world.summary_of("pods").contains("broken"));
+    world.pass(1);
+    assert_eq!(world.summary_of("pods"), "pod of timed:1");
 }
 
 #[test]

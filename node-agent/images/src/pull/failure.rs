@@ -1,7 +1,4 @@
 //! The kind of a failed pull, and its cure.
-//!
-//! Servers of version 0.2.0 read the kind from the words (`copepod_api::earlier_releases`), so no cure may say that
-//! something was not found or was denied.
 
 use std::{io::ErrorKind, path::Path};
 

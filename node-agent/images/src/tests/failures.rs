@@ -2,7 +2,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use copepod_api::{earlier_releases, pod::obstacles::PullFailureKind};
+use copepod_api::{pod::obstacles::PullFailureKind};
 use http::{Method, StatusCode, header};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -48,10 +48,6 @@ async fn each_failure_has_its_kind_and_its_cure() {
         let name = format!("{}/{repository}:1", registry.address);
         let error = puller(&world, mirrors).ensure(&name, Always, &[]).await.unwrap_err();
         assert!(error.kind == kind && error.message.contains(cure), "{error:?}");
-        if mirrors.is_empty() {
-            let by_words = earlier_releases::pull_failure(&error.message, &name);
-            assert_eq!(by_words.is_fault_of_pod(), kind.is_fault_of_pod(), "{error:?}");
-        }
     }
 }
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use copepod_api::{
-    RefusalCause, Status, earlier_releases,
-    pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
+    RefusalCause, Status, pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
 };
 use copepod_oci::StoredImage;
 use http::Method;
@@ -169,9 +168,8 @@ pub fn interrupted(why: &str) -> CliError {
 }
 
 fn explained(status: &Status) -> CliError {
-    let cause = status.refusal_cause().or_else(|| earlier_releases::refusal_cause(status.message()));
     match status.code() {
-        403 if cause == Some(RefusalCause::NotPermitted) => {
+        403 if status.refusal_cause() == Some(RefusalCause::NotPermitted) => {
             refused(status).hint("ask an administrator to bind the ClusterRole image-pusher to you in this namespace")
         }
         404 if foreign_messages::is_unknown_path(status) => {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use copepod_api::{
     FromJson,
     compose::SERVICE_LABEL,
-    earlier_releases, json,
+    json,
     node::ports::NodePortConflict,
     port_claims::{NodeOffer, OfferOutcome, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
@@ -81,10 +81,7 @@ async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
             return Obstacles::default();
         }
     };
-    let is_not_served = |finding: &&Finding| match finding.cause {
-        Cause::Waiting => earlier_releases::is_ingress_not_served(&finding.message),
-        cause => cause == Cause::NotServed,
-    };
+    let is_not_served = |finding: &&Finding| finding.cause == Cause::NotServed;
     let is_conflict =
         |finding: &&Finding| finding.cause == Cause::PortConflict && *finding.object.plural == *kind.plural;
     let message = |finding: &Finding| finding.message.replace(char::is_control, " ");
