@@ -24,14 +24,10 @@ pub struct ServerLimits {
     /// The size of a transaction that is a release, if the server has a separate limit for that.
     pub release_bytes_max: Option<usize>,
     pub objects_max: usize,
-    /// Whether the leader pins pushed images and knows automatic rollback.
+    /// This flag and the next two are sent only for `Gate::ImpliedCapabilities`.
     pub guards_releases: bool,
     pub keeps_releases: bool,
-    /// Whether clients up to 0.4.0 refuse a new project if a variable that looks like a secret is not set.
-    pub requires_secret_variables: bool,
-    /// Whether the leader has a drain controller.
     pub drains_nodes: bool,
-    /// Servers up to 0.3.0 do not report their level, and count as level 1.
     pub level: ClusterLevel,
 }
 
@@ -48,13 +44,13 @@ pub struct ApplyRequest<M = Value> {
     pub dry_run: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub purpose: Option<TxnPurpose>,
-    /// Servers accept this from cluster level 5 on.
+    /// The default is `Files`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<ApplyCause>,
     /// The apply set that the applied objects become members of.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set: Option<String>,
-    /// The paths of the files, if the name of the set does not show them. They are recorded from cluster level 4 on.
+    /// The paths of the files, if the name of the set does not show them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set_source: Option<String>,
     /// Deletes the other members of the set.
@@ -200,12 +196,6 @@ impl<M> ApplyRequest<M> {
         if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(source) } else { None }
     }
 
-    /// Returns the stated cause. A client up to 0.4.0 shows it only in the source and the note.
-    pub fn cause(&self) -> ApplyCause {
-        let has_note = self.release.as_ref().is_some_and(|order| !order.note.is_empty());
-        let has_prefix = self.source().is_some_and(|source| source.starts_with(VARIABLES_SOURCE_PREFIX));
-        self.cause.unwrap_or(if has_note || has_prefix { ApplyCause::Variables } else { ApplyCause::Files })
-    }
 }
 
 impl ObjectPlace {
@@ -264,15 +254,4 @@ mod tests {
         assert_eq!(serde_json::from_str::<Value>(&sent).unwrap(), expected);
     }
 
-    #[test]
-    fn the_cause_is_read_from_a_text_only_if_it_is_not_stated() {
-        for (source, stated, expected) in [
-            ("(env set A)", None, ApplyCause::Variables),
-            ("shop", None, ApplyCause::Files),
-            ("(env files)/web.yaml", Some("Files"), ApplyCause::Files),
-        ] {
-            let request = json!({"objects": [], "manager": "copepod", "purpose": {"apply": source}, "cause": stated});
-            assert_eq!(serde_json::from_value::<ApplyRequest>(request).unwrap().cause(), expected, "{source}");
-        }
-    }
 }

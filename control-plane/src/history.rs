@@ -52,7 +52,6 @@ pub struct HistoryRecorder(pub Arc<ChangeHistory>);
 
 impl TxnObserver for HistoryRecorder {
     fn applied(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {
-        self.0.follow_level(|| after.level());
         self.0.record(before, after, origin, events);
     }
 

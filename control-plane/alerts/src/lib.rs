@@ -41,6 +41,6 @@ pub use planned_work::PlannedWork;
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
-pub use settings::{namespace_of, receivers, require_namespace_settings, silences};
+pub use settings::{namespace_of, receivers, silences};
 pub use sites::SiteWatch;
 pub use status::StatusQuestion;

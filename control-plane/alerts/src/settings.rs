@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel, CollectMap, NamespacedName, Object, Timestamp,
+    CollectMap, NamespacedName, Object, Timestamp,
     k8s_openapi::api::core::v1::{ConfigMap, Secret},
     resource::{NAMESPACES, SECRETS},
 };
@@ -25,16 +25,11 @@ fn id_of(namespace: &str, name: &str) -> String {
     if namespace == ALERTS_NAMESPACE { name.to_owned() } else { format!("{namespace}/{name}") }
 }
 
-/// Fails while a server of version 0.2.0, which would ignore them, may become the leader.
-pub fn require_namespace_settings(view: &View) -> Result<(), String> {
-    view.level().require(ClusterLevel::THREE, "a receiver or a silence outside kube-system")
-}
 
 /// The namespaces whose receivers and silences count.
 fn homes(view: &View) -> impl Iterator<Item = &str> {
-    let is_supported = require_namespace_settings(view).is_ok();
     let others = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
-    [ALERTS_NAMESPACE].into_iter().chain(others.filter(move |name| is_supported && *name != ALERTS_NAMESPACE))
+    [ALERTS_NAMESPACE].into_iter().chain(others.filter(|name| *name != ALERTS_NAMESPACE))
 }
 
 /// By id. A Secret that is no valid receiver is an error.

@@ -557,10 +557,8 @@ fn an_alert_about_a_nodes_ports_names_the_present_conflict() {
     assert_eq!((alert.message.as_str(), alert.since), ("port 8080", at(0)));
 }
 
-/// With the namespaces `shop` and `bank`, and at this level.
-fn view_of_teams(level: ClusterLevel, mut objects: Vec<Object>) -> View {
-    let RequestAction::Create { object: map } = level.create().action else { panic!("it is created") };
-    objects.push(object("ConfigMap", map["metadata"]["name"].as_str().unwrap(), map.clone()));
+/// With the namespaces `shop` and `bank`.
+fn view_of_teams(mut objects: Vec<Object>) -> View {
     objects.extend(["shop", "bank", ALERTS_NAMESPACE].map(|name| object("Namespace", name, json!({}))));
     view(objects)
 }
@@ -578,11 +576,10 @@ fn a_namespace_has_a_few_receivers_which_hear_only_of_its_own_alerts() {
         let many = (0..6).map(|n| secret("bank", &n.to_string()));
         many.chain([secret("shop", "r"), secret(ALERTS_NAMESPACE, "r"), object("Secret", "db", json!({}))]).collect()
     };
-    let found = receivers(&view_of_teams(ClusterLevel::THREE, secrets()));
+    let found = receivers(&view_of_teams(secrets()));
     let used: Vec<&String> = found.iter().filter(|(_, receiver)| receiver.is_ok()).map(|(id, _)| id).collect();
     assert_eq!(used, ["bank/0", "bank/1", "bank/2", "bank/3", "bank/4", "r", "shop/r"]);
     assert!(found["bank/5"].as_ref().is_err_and(|why| why.contains("at most 5")));
-    assert_eq!(receivers(&view_of_teams(ClusterLevel::TWO, secrets())).len(), 1);
 
     let mut night = Night::default();
     night.pass(70, &view(vec![crashing("a"), node("n2", "False")]));
@@ -600,7 +597,7 @@ fn a_silence_in_a_namespace_holds_only_there_whatever_it_says() {
         let silence = json!({"namespace": named, "until": at(999)}).to_string();
         let map = json!({"metadata": {"namespace": home}, "data": {"a": silence}});
         let all = silences(
-            &view_of_teams(ClusterLevel::THREE, vec![object("ConfigMap", AlertSilence::CONFIG_MAP, map)]),
+            &view_of_teams(vec![object("ConfigMap", AlertSilence::CONFIG_MAP, map)]),
             at(0),
         );
         let silenced = night.ledger.alerts.iter().filter(|alert| all.values().any(|it| alert.is_silenced_by(it)));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use axum::{body::Body, extract::Request as HttpRequest, response::Response};
 use bytes::Bytes;
 use copepod_api::{
-    ClusterLevel, Key, Request, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
+    Gate, Key, Request, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
     json::set_field,
     releases::is_record,
@@ -190,13 +190,11 @@ fn warn_of_foreign_writes(results: &mut [ApplyResult], foreign: Vec<(usize, Fore
 fn limits(view: &View) -> ServerLimits {
     ServerLimits {
         bytes_max: TXN_BYTES_MAX,
-        // A follower of 0.3.0 would not forward a larger request.
-        release_bytes_max: Some(if view.level() >= ClusterLevel::FOUR { RELEASE_BYTES_MAX } else { TXN_BYTES_MAX }),
+        release_bytes_max: Some(RELEASE_BYTES_MAX),
         objects_max: REQUESTS_MAX,
-        guards_releases: true,
-        keeps_releases: view.level() >= ClusterLevel::THREE,
-        requires_secret_variables: view.founding_level() >= Some(ClusterLevel::THREE),
-        drains_nodes: true,
+        guards_releases: Gate::ImpliedCapabilities.is_needed(),
+        keeps_releases: Gate::ImpliedCapabilities.is_needed(),
+        drains_nodes: Gate::ImpliedCapabilities.is_needed(),
         level: view.level(),
     }
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, Key, Status, StatusResult, Timestamp, TypedObject,
+    Key, Status, StatusResult, Timestamp, TypedObject,
     acme::{AcmeSetting, AcmeStatus},
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESSES, NAMESPACES},
@@ -53,11 +53,6 @@ impl CertificateEndpoint for CertificateCommands {
             let view = self.store.linearizable_view().await?;
             if let Some(setting) = &setting {
                 check(&view, setting).map_err(Status::bad_request)?;
-            }
-            // A leader of an earlier version would return to its own flags.
-            if self.flags.changes(&view).iter().any(|change| change.value().is_some()) {
-                let required = view.level().require(ClusterLevel::FIVE, "replacing a server's --acme-directory");
-                required.map_err(Status::bad_request)?;
             }
 
             self.store.submit(vec![stored_setting::write(&view, &self.flags, setting.as_ref())]).await?;
@@ -114,7 +109,6 @@ fn check(view: &View, setting: &AcmeSetting) -> Result<(), String> {
     if view.is_rehearsal() {
         return Err("this cluster is a rehearsal, which never orders certificates".to_owned());
     }
-    view.level().require(ClusterLevel::FOUR, "Let's Encrypt as a setting of the cluster")?;
 
     if !setting.terms_agreed {
         return Err("the CA requires you to agree to its terms of service".to_owned());

@@ -6,7 +6,7 @@ use copepod_api::{
     json::{list_at, text_at},
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
-    standby::{STANDBY_LEVEL, StandbyStatus},
+    standby::{StandbyStatus},
     volume_state::ClaimMarks,
 };
 use copepod_controllers::storage::repositories;
@@ -46,11 +46,7 @@ pub fn lost_node_commands(inquiry: &Inquiry<'_>, node: &str, subject: &str) -> S
     let is_absent_since_restore = inquiry.view.object(&Key::new(NODES, "", node)).is_some_and(|node| {
         list_at(node.value(), "status.conditions").iter().any(|it| text_at(it, "reason") == NOT_CONNECTED_SINCE_RESTORE)
     });
-    if inquiry.view.level() >= STANDBY_LEVEL && !is_absent_since_restore {
-        format!("`copepod volume promote --node {node}` or {restore}")
-    } else {
-        restore
-    }
+    if is_absent_since_restore { restore } else { format!("`copepod volume promote --node {node}` or {restore}") }
 }
 
 /// The time of a claim's standby, if that is whole and its node reports.

@@ -260,7 +260,6 @@ fn no_promotion_is_advised_for_a_node_that_is_absent_since_a_restore() {
         let silent = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]}});
         let objects = vec![
             object("nodes", "Node", "n2", silent),
-            object("configmaps", "ConfigMap", ClusterLevel::CONFIG_MAP, json!({"data": {ClusterLevel::KEY: "5"}})),
             object("persistentvolumes", "PersistentVolume", "data", volume.clone()),
         ];
 

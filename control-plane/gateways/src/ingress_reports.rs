@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, Key, Object,
+    Key, Object,
     ingress::GATEWAY_CLASS,
     k8s_openapi::api::{
         core::v1::Service,
@@ -72,12 +72,6 @@ pub fn write_warnings(view: &View, object: &Object, is_dry_run: bool, is_own_app
     own.chain(unserved).collect()
 }
 
-/// Why the rate limit of a served Ingress may not hold: a gateway of version 0.1.0 ignores it.
-pub fn unkept_rate_limit(view: &View, object: &Object) -> Option<String> {
-    let why = view.level().require(ClusterLevel::TWO, "a rate limit").err()?;
-    IngressOutline::served(view, object)?;
-    IngressOptions::of(object).action.rate_limit.map(|_| why)
-}
 
 fn of_options(object: &Object, options: &IngressOptions) -> Vec<IngressWarning> {
     let Ok(ingress) = object.decoded::<Ingress>() else { return Vec::new() };
@@ -121,8 +115,6 @@ pub fn warnings(view: &View, object: &Object) -> (Vec<IngressWarning>, bool) {
     let Ok(ingress) = object.decoded::<Ingress>() else { return (Vec::new(), false) };
     let mut resolved = ResolvedIngress::new(view, object);
     let mut warnings = of_options(object, &resolved.options);
-    let unkept = unkept_rate_limit(view, object).map(|why| format!("nodes of version 0.1.0 apply no limit: {why}"));
-    warnings.extend(unkept.map(|message| (ANNOTATION, message)));
     let paths = paths(&ingress);
     let services = paths.values().flatten().filter_map(|(_, backend)| backend.service.as_ref());
     let external = services.filter(|service| is_external_name(view, object.key.namespace(), &service.name));

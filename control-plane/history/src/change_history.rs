@@ -15,7 +15,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, CollectMap, Key, Object, Resource, Revision, Timestamp,
+    CollectMap, Key, Object, Resource, Revision, Timestamp,
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{ENDPOINT_SLICES, ENDPOINTS, EVENTS, LEASES},
     time::SignedDuration,
@@ -72,7 +72,6 @@ pub struct ChangeHistory {
     rings: Mutex<[HistoryRing; 3]>,
     /// Reports up to here were written before this start. The replica may apply them again.
     reports_reached: Revision,
-    has_shares: AtomicBool,
     /// The last write has failed, which was logged.
     is_failing: AtomicBool,
     pub usage: UsageHistory,
@@ -132,20 +131,12 @@ impl ChangeHistory {
             keep: limits.keep.try_into().unwrap_or(SignedDuration::MAX),
             queue: Mutex::new(Queue { applied, ..Queue::default() }),
             reports_reached: status.reached.revision,
-            has_shares: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
             rings: Mutex::new([main, churn, status]),
             usage: UsageHistory::open(directory)?,
         })
     }
 
-    /// From level 3 on, a full history thins the namespaces that exceed their share. Before, it drops its oldest changes,
-    /// as version 0.2.0 cannot read thinned files.
-    pub fn follow_level(&self, level: impl FnOnce() -> ClusterLevel) {
-        if !self.has_shares.load(Ordering::Relaxed) && level() >= ClusterLevel::THREE {
-            self.has_shares.store(true, Ordering::Relaxed);
-        }
-    }
 
     /// Takes a transaction, before anybody can see `after`.
     pub fn record(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {
@@ -236,8 +227,7 @@ impl ChangeHistory {
         let recorded = append(&mut rings, queue);
 
         // Every ring is flushed, because a reader sees a change only then.
-        let has_shares = self.has_shares.load(Ordering::Relaxed);
-        let outcomes = rings.each_mut().map(|ring| ring.flush(self.keep, has_shares).and_then(|()| then(ring)));
+        let outcomes = rings.each_mut().map(|ring| ring.flush(self.keep).and_then(|()| then(ring)));
         let written: io::Result<()> = outcomes.into_iter().collect();
         let was_failing = self.is_failing.swap(written.is_err(), Ordering::Relaxed);
         if let (Err(error), false) = (&written, was_failing) {

@@ -32,7 +32,7 @@ use crate::PastIncident;
 
 const VERSION: u32 = 1;
 const VERSION_ENCRYPTED: u32 = 2;
-/// Version 0.2.0 would take a thinned segment for a whole one. It removes this version, and all before it.
+/// A segment from which the changes of some namespaces were removed.
 const VERSION_THINNED: u32 = 3;
 
 /// A segment holds about this part of the bytes or of the time. So much is lost at once, or kept too long.
@@ -464,13 +464,13 @@ impl HistoryRing {
     }
 
     /// Writes what was appended, and removes what is too much. No clock counts here but that of the transactions.
-    pub fn flush(&mut self, keep: SignedDuration, has_shares: bool) -> io::Result<()> {
+    pub fn flush(&mut self, keep: SignedDuration) -> io::Result<()> {
         if self.segments.is_empty() {
             self.begin_segment()?;
         }
         self.write()?;
         self.close_segment_if_full(self.reached.at, keep)?;
-        if has_shares && self.weight() > self.bytes_max {
+        if self.weight() > self.bytes_max {
             self.thin(keep)?;
         }
         // Thinning leaves a mark for each namespace, and does not touch the last segment.

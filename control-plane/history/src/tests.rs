@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use copepod_api::{
-    ClusterLevel, EncodedObject, Key, Op, Precondition, Resource, Revision, Timestamp, Txn,
+    EncodedObject, Key, Op, Precondition, Resource, Revision, Timestamp, Txn,
     persistent_volumes::LOCAL_PROVISIONER,
     request::txn::{TxnAuthor, TxnOrigin},
     resource::{
@@ -25,7 +25,6 @@ struct Recorded {
     /// The time of transaction zero.
     start: u64,
     log: Vec<(View, Txn)>,
-    level: ClusterLevel,
 }
 
 fn second(n: u64) -> Timestamp {
@@ -36,7 +35,7 @@ impl Recorded {
     fn new() -> Recorded {
         let directory = tempfile::tempdir().unwrap();
         let history = ChangeHistory::open(directory.path(), LIMITS).unwrap();
-        Recorded { directory, history, view: View::default(), start: 0, log: Vec::new(), level: ClusterLevel::NEWEST }
+        Recorded { directory, history, view: View::default(), start: 0, log: Vec::new() }
     }
 
     fn put(&mut self, author: TxnAuthor, resource: Resource, name: &str, data: &str) {
@@ -67,7 +66,6 @@ impl Recorded {
 
     fn apply(&mut self, txn: &Txn) {
         let (view, events) = self.view.apply(txn, second(self.start + self.view.revision().0 + 1)).unwrap();
-        self.history.follow_level(|| self.level);
         self.history.record(&self.view, &view, txn.origin(), &events);
         self.view = view;
     }
@@ -256,15 +254,6 @@ fn a_namespace_displaces_only_its_own_changes() {
     assert_eq!(undo(&past, of_both, &|_| true).err().unwrap().code(), 410, "half of it is gone");
 }
 
-#[test]
-fn below_level_three_a_full_history_has_no_file_that_the_last_release_would_discard() {
-    for (level, is_thinned) in [(ClusterLevel::TWO, false), (ClusterLevel::THREE, true)] {
-        let mut recorded = Recorded { level, ..Recorded::new() };
-        recorded.put(TxnAuthor::Client, CONFIG_MAPS, "a", "1");
-        flood(&mut recorded);
-        assert_eq!(recorded.files().iter().any(|file| file.to_string_lossy().contains("thinned")), is_thinned);
-    }
-}
 
 #[test]
 fn a_crash_while_segments_are_joined_leaves_no_change_twice() {
@@ -389,15 +378,9 @@ fn moments_are_said_in_three_ways() {
     assert_eq!(["yesterday", "-5m", ""].map(parse), [Err(400); 3]);
 }
 
-/// At level 3, with the StorageClass `local`.
+/// With the StorageClass `local`.
 fn with_local_volumes() -> Recorded {
     let mut recorded = Recorded::new();
-    let level = json!({
-        "apiVersion": "v1", "kind": "ConfigMap", "data": {ClusterLevel::KEY: "3"},
-        "metadata": {"namespace": ClusterLevel::NAMESPACE, "name": ClusterLevel::CONFIG_MAP},
-    });
-    let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
-    recorded.put_all(TxnAuthor::System, &[key], &level);
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"},
         "provisioner": LOCAL_PROVISIONER,

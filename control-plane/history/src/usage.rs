@@ -126,7 +126,7 @@ impl UsagePoint {
         }
     }
 
-    /// Zeros at the end are left out. Version 0.2.0 reads the numbers up to the errors, and skips the rest.
+    /// Zeros at the end are left out.
     fn write(&self, line: &mut String) {
         let RequestCounts { requests, errors, abandoned, by_duration } = self.traffic;
         let all =

@@ -33,7 +33,7 @@ pub fn answer(
                 "name": volume.key().name(), "namespace": claim.as_ref().map(Key::namespace),
                 "claim": claim.as_ref().map(Key::name), "size": persistent_volumes::size(spec).to_string(),
                 "node": persistent_volumes::local(spec).map(|(node, _)| node), "waitsFor": waits_for,
-                "isKept": persistent_volumes::local(spec).is_some() && view.level() >= copepod_api::ClusterLevel::THREE,
+                "isKept": persistent_volumes::local(spec).is_some(),
             })
         })
     };

@@ -188,7 +188,7 @@ fn match_request_target(kind: &Kind, request: &Request, object: &mut Value) -> S
 }
 
 /// Whether a client of Kubernetes sent the request. Such clients see objects in their Go form. Copepod's own commands
-/// and components see them as they are stored, and rely on the answers of earlier releases.
+/// and components see them as they are stored.
 pub fn is_of_kubernetes_client(request: &Request) -> bool {
     let manager = &request.options.field_manager;
     let is_own = manager.is_empty() || manager.starts_with("copepod") || **manager == *request.user.name;

@@ -1,10 +1,9 @@
 //! Gives the name of a Compose service a cluster IP that leads to its pods on all ports.
 //!
-//! Clients of every version ask for a headless Service, which is right for Kubernetes and for agents of 0.2.0. From
-//! level 3 on it is stored with an address, so a program that resolves the name once keeps reaching the service.
+//! Clients ask for a headless Service, which is right for Kubernetes. Copepod stores it with an address, so a program
+//! that resolves the name once keeps reaching the service.
 
 use copepod_api::{
-    ClusterLevel,
     compose::{ALL_PORTS_ANNOTATION, ENDPOINT_MODE_ANNOTATION, PROJECT_LABEL},
 };
 use serde_json::{Value, json};
@@ -29,13 +28,12 @@ fn is_name_of_compose_service(service: &Value) -> bool {
 }
 
 /// Before addresses are allocated: takes `clusterIP: None` out of a Service that gets an address, or has one.
-pub(crate) fn admit(level: ClusterLevel, service: &mut Value, old: Option<&Value>) {
-    let is_enabled = level >= ClusterLevel::THREE;
-    if is_enabled && !is_headless(service) {
+pub(crate) fn admit(service: &mut Value, old: Option<&Value>) {
+    if !is_headless(service) {
         return;
     }
     let is_round_robin = at(service, "metadata.annotations")[ENDPOINT_MODE_ANNOTATION] == "dnsrr";
-    if !is_enabled || is_round_robin || !is_name_of_compose_service(service) {
+    if is_round_robin || !is_name_of_compose_service(service) {
         if let Some(annotations) = find_mut(service, "metadata.annotations") {
             json::remove(annotations, ALL_PORTS_ANNOTATION);
         }
@@ -88,16 +86,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_gets_its_address_at_level_three_and_keeps_it() {
+    fn a_stored_headless_name_gets_its_address_and_keeps_it() {
         let mut cluster = Fixture::new();
-        assert!(is_headless(&apply(&mut cluster, name(Value::Null))));
-        cluster.one(ClusterLevel::THREE.create()).unwrap();
-        let mut label = fixture::request(
+        assert!(is_headless(&apply(&mut cluster, name(json!({ENDPOINT_MODE_ANNOTATION: "dnsrr"})))));
+        let mut edit = fixture::request(
             "services/web",
-            RequestAction::Patch { patch: Patch::Merge(json!({"metadata": {"labels": {"team": "a"}}})) },
+            RequestAction::Patch { patch: Patch::Merge(json!({"metadata": {"annotations": {ENDPOINT_MODE_ANNOTATION: null}}})) },
         );
-        label.options.field_manager = "other".to_owned();
-        let stored = fixture::body(&cluster.one(label).unwrap());
+        edit.options.field_manager = "other".to_owned();
+        let stored = fixture::body(&cluster.one(edit).unwrap());
         assert!(has_all_ports(&stored) && !is_headless(&stored), "{stored}");
         // The first apply takes the field `clusterIP` back from the other manager.
         let applied = apply(&mut cluster, name(Value::Null));
@@ -110,7 +107,6 @@ mod tests {
     #[test]
     fn round_robin_and_other_headless_services_get_no_address() {
         let mut cluster = Fixture::new();
-        cluster.one(ClusterLevel::THREE.create()).unwrap();
         assert!(!is_headless(&apply(&mut cluster, name(Value::Null))));
         let plain = apply(&mut cluster, name(json!({ENDPOINT_MODE_ANNOTATION: "dnsrr"})));
         assert!(!has_all_ports(&plain) && plain["spec"]["clusterIPs"] == json!([HEADLESS]), "{plain}");

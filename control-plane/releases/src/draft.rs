@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, NOT_RECORDED, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec,
+        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec,
         ReleasedObject, content::ReleaseContent, is_record,
     },
     resource::JOBS,
@@ -46,14 +46,6 @@ impl ReleaseDraft {
         let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, built, digests, source, .. } =
             order;
         let history = crate::history(view, &namespace, &project);
-        if partial {
-            view.level()
-                .require(ClusterLevel::FOUR, "a release of single files")
-                .map_err(|why| Status::new(403, NOT_RECORDED, why))?;
-        }
-        if !built.is_empty() {
-            view.level().require(ClusterLevel::FIVE, "a build that is pushed as a pin").map_err(Status::bad_request)?;
-        }
         if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
             return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
         }

@@ -1,9 +1,9 @@
-//! Keeps the host name of a Compose single writer when a template from before cluster level 4 is restored.
+//! Keeps the host name of a Compose single writer when a stored template without `LEVEL_ANNOTATION` is restored.
 //!
 //! Such a template has no stable host name, and programs such as RabbitMQ store their data under their host name.
 
 use copepod_api::{
-    ClusterLevel, Key,
+    Key,
     compose::{LEVEL_ANNOTATION, pod_template, stops_before_replacement},
     json::{at, each, find_mut, find_number, find_text, set_field},
     releases::ReleaseCause,
@@ -18,7 +18,7 @@ const HOSTNAME: &str = "spec.template.spec.hostname";
 
 /// Returns the host name to add to the manifest, if any.
 pub fn kept_host_name(view: &View, cause: ReleaseCause, key: &Key, manifest: &Value) -> Option<String> {
-    if cause == ReleaseCause::Apply || key.resource != DEPLOYMENTS || view.level() < ClusterLevel::FOUR {
+    if cause == ReleaseCause::Apply || key.resource != DEPLOYMENTS {
         return None;
     }
 
@@ -42,7 +42,7 @@ pub fn set(manifest: &mut Value, name: &str) {
     }
 }
 
-/// Returns whether a pod template is from before level 4, and belongs to a Compose service that writes to a volume.
+/// Returns whether a pod template has no `LEVEL_ANNOTATION`, and belongs to a Compose service that writes to a volume.
 pub fn is_old_writer(template: &Value) -> bool {
     stops_before_replacement(template) && at(template, "metadata.annotations").get(LEVEL_ANNOTATION).is_none()
 }

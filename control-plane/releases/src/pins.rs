@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) use claims::RecordedPins;
 pub use claims::outdated_claims;
 use copepod_api::{
-    ClusterLevel, Key, Object,
+    Key, Object,
     compose::{SERVICE_LABEL, pod_template},
     images::{change_images, containers},
     json::{at, set_field, text_at},
@@ -111,7 +111,7 @@ pub(crate) fn follow_moved_pins(view: &View, key: &Key, history: &ReleaseHistory
 
 /// Returns the containers of a workload's manifest that need a pin.
 pub(crate) fn tagged_containers(view: &View, key: &Key, manifest: &Value) -> Vec<TaggedContainer> {
-    if view.level() < ClusterLevel::FOUR || !images::has_template(&key.resource) {
+    if !images::has_template(&key.resource) {
         return Vec::new();
     }
     let service = at(manifest, "metadata.labels").get(SERVICE_LABEL).and_then(Value::as_str).unwrap_or_default();

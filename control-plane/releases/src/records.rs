@@ -13,11 +13,11 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, Status, StatusResult, User, WriteOptions,
+    DeleteOptions, Key, Patch, Request, RequestAction, Status, StatusResult, User, WriteOptions,
     json::set_field,
     releases::{
         NOT_RECORDED, RELEASE_OF, RELEASES, Release, ReleaseHistory, ReleaseSpec, ReleaseStatus,
-        content::{ContentPart, NAME_PREFIX, ReleaseContent, SHARED_PREFIX},
+        content::{ContentPart, ReleaseContent, SHARED_PREFIX},
     },
     request::FieldValidation,
     resource::SECRETS,
@@ -115,22 +115,17 @@ impl<'a> Recorder<'a> {
     fn store(&mut self, release: &str, content: &ReleaseContent) -> io::Result<Vec<String>> {
         let text = content.to_json()?;
 
-        // A server of 0.3.0 would delete a shared part with the first release that lists it.
-        let is_shared = self.view.level() >= ClusterLevel::FOUR;
-        let sections = if is_shared { sections::split(&text) } else { vec![text.as_str()] };
-        let prefix = if is_shared { SHARED_PREFIX } else { NAME_PREFIX };
-
         let mut names = Vec::new();
-        for section in sections {
+        for section in sections::split(&text) {
             for part in ContentPart::compress(section)? {
                 let hash = part.hash();
-                if is_shared && let Some(name) = self.known.get(&hash) {
+                if let Some(name) = self.known.get(&hash) {
                     names.push(name.clone());
                     continue;
                 }
 
                 // The name has the revision, because the Secrets of a deleted project may not be gone yet.
-                let name = format!("{prefix}{release}.{}.{}", self.view.revision(), names.len());
+                let name = format!("{SHARED_PREFIX}{release}.{}.{}", self.view.revision(), names.len());
                 let key = Key::new(SECRETS, self.namespace, name.as_str());
                 self.n_new_bytes += part.stored_size();
                 self.requests.push(request(key, RequestAction::Create { object: part.into_secret(&name) }));

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_access::{AccessRequest, RbacIndex, RequestAttributes};
 use copepod_api::{
-    ClusterLevel, Key, Object, Patch, Request, RequestAction, User,
+    Key, Object, Patch, Request, RequestAction, User,
     config_copies::{self, COMPOSE_HASH, ROLL_ON_CHANGE},
     json::{at, has},
     projects::ObjectOwner,
@@ -88,11 +88,6 @@ pub fn find(
     content: &ReleaseContent,
     requests: &[Request],
 ) -> BTreeMap<Key, ConfigRestart> {
-    // A server of 0.3.0 would take the annotation for a manual edit.
-    if view.level() < ClusterLevel::FOUR {
-        return BTreeMap::new();
-    }
-
     // The dry run of an apply also knows what a webhook makes of the data. A rollback may have had none.
     let confirmed = content.changes.as_ref().filter(|_| spec.restores.is_none());
     let confirmed: Option<BTreeSet<Key>> = confirmed.map(|all| all.iter().map(|(target, _)| target.key()).collect());

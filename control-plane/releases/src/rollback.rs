@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Request, Status, StatusResult, User, WriteOptions,
+    Key, Object, Request, Status, StatusResult, User, WriteOptions,
     compose::PROJECT_LABEL,
     json::{self, find_mut, text_at},
     releases::{
@@ -44,7 +44,6 @@ impl ReleaseDraft {
         number: u64,
         requests: Vec<Request>,
     ) -> StatusResult<ReleaseDraft> {
-        view.level().require(ClusterLevel::FIVE, "a rollback that keeps the variables").map_err(Status::bad_request)?;
         let sent = ReleaseDraft::of_apply(view, order, requests)?;
 
         let mut draft = ReleaseDraft::rolling_back(view, &sent.history, number, &sent.content.user, &[], Some(&sent))?;

@@ -307,7 +307,7 @@ fn migration_conflict(migrating: &Release) -> Status {
     Status::new(409, RELEASE_CONFLICT, why)
 }
 
-/// For an apply without a release, as earlier clients make it: it must not write what a release is about to write.
+/// Checks an apply without a release, such as one of plain manifests. It must not write what a release is about to write.
 pub fn check_not_migrating(view: &View, requests: &[Request], now: Timestamp) -> StatusResult<()> {
     let applied = requests.iter().filter(|it| matches!(it.options.purpose, Some(TxnPurpose::Apply(_))));
     let applied = applied.filter(|it| matches!(it.action, RequestAction::Patch { patch: Patch::Apply(_) }));

@@ -6,7 +6,7 @@ mod ownership;
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
+    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
     WriteOptions,
     releases::ReleaseOrder,
     request::{DeletionPropagation, FieldValidation, TxnPurpose, refusals::combine_refusals},
@@ -42,7 +42,7 @@ impl TxnWrites {
         may_read: &dyn Fn(&Key) -> bool,
     ) -> StatusResult<TxnWrites> {
         txn.purpose.get_or_insert_with(|| TxnPurpose::Apply("".into()));
-        let changes_variables = txn.cause() == ApplyCause::Variables;
+        let changes_variables = txn.cause == Some(ApplyCause::Variables);
         let mut order = txn.release.take();
         if let Some(order) = order.as_mut().filter(|order| order.partial)
             && let Some(project) = restored_project(txn.objects.iter().filter_map(applied_manifest))?
@@ -132,8 +132,8 @@ pub fn check_foreign_writes(foreign: &[(usize, ForeignWrite)]) -> StatusResult<(
 /// Marks the manifests with their project, and checks their pins. Returns the writes that need a warning or a refusal.
 fn mark_manifests(txn: &mut ApplyRequest, view: &View, order: Option<&ReleaseOrder>) -> Vec<(usize, ForeignWrite)> {
     let source = &txn.source().unwrap_or_default().to_owned();
-    let project = order.filter(|_| view.level() >= ClusterLevel::FOUR).map(|order| order.project.as_str());
-    let set_source = txn.set_source.as_deref().filter(|_| view.level() >= ClusterLevel::FOUR);
+    let project = order.map(|order| order.project.as_str());
+    let set_source = txn.set_source.as_deref();
     let origin = ApplyOrigin { set: txn.set.as_deref(), set_source, project, source, force: txn.force };
 
     let mut writes = Vec::new();

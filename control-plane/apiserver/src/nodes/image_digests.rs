@@ -9,7 +9,7 @@ use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
-    ClusterLevel, Key, Object, Status, StatusResult, User,
+    Key, Object, Status, StatusResult, User,
     compose::SERVICE_LABEL,
     json::{at, find_text, map_at},
     pod::obstacles::PullFailureKind,
@@ -69,7 +69,6 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
 
     let view = read::view(&*front.store, None).await?;
     authorize(front, &view, user, &query)?;
-    view.level().require(ClusterLevel::FOUR, "resolving image tags").map_err(Status::bad_request)?;
 
     let lookup = TagLookup {
         tunnels: &*front.tunnels,

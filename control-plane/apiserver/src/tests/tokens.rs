@@ -1,6 +1,6 @@
 //! Bearer tokens: issued, used, reviewed, and invalid once an object that they are bound to is gone.
 
-use copepod_api::{ClusterLevel, Timestamp};
+use copepod_api::{Timestamp};
 use copepod_identity::{AccountKeys, Jwt, KeyRotation};
 use copepod_store::ClusterStore;
 use http::Method;
@@ -276,8 +276,6 @@ async fn another_issuer_and_an_rsa_key_are_published_and_earlier_tokens_stay_goo
         rotation.set_issuer(issuer);
         admin.send(Method::PUT, &path, &[], &rotation.into_secret().to_string()).await
     };
-    assert!(change(None).await.refusal().contains("needs cluster level 3"));
-    MemoryDoor(server.memory.clone()).submit(vec![ClusterLevel::THREE.create()]).await.unwrap();
 
     let mut tokens = vec![token(&request(&admin, json!({})).await)];
     for issuer in [Some("https://a.example.org/"), Some("https://b.example.org/c"), None] {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_access::AccessRequest;
 use copepod_api::{
-    ClusterLevel, Key, Request, Status, StatusResult, Timestamp, User,
+    Key, Request, Status, StatusResult, Timestamp, User,
     config_copies::{ROLL_ON_CHANGE, label},
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
@@ -28,7 +28,6 @@ pub fn draft(
 ) -> StatusResult<ReleaseDraft> {
     let view = authorizer.view();
     let not_recorded = |why: String| Status::new(403, NOT_RECORDED, why);
-    view.level().require(ClusterLevel::THREE, "a release").map_err(not_recorded)?;
     let releases = Key::new(RELEASES, order.namespace.as_str(), "");
     let refusal = authorizer.refusal(user, &AccessRequest::Object(access_to(&releases, "create")));
     refusal.map_or(Ok(()), |why| Err(not_recorded(why)))?;

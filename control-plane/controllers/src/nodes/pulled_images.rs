@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
+    CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
     pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release, ReleaseHistory},
-    resource::{CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},
     template_pins,
 };
 use copepod_releases::pins;
@@ -47,12 +47,6 @@ fn all(view: &View) -> Vec<Key> {
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     let key = &event.object.key;
-    if key.resource == CONFIG_MAPS
-        && (key.namespace(), key.name()) == (ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP)
-    {
-        return all(view);
-    }
-
     let is_relevant = [RELEASES, PUSHED_IMAGES, DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, JOBS, CRON_JOBS]
         .contains(&key.resource)
         || changes_use_of_images(event);
@@ -65,7 +59,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let namespace = key.name();
-    if view.level() < ClusterLevel::FOUR || !requests::is_namespace_active(view, namespace) {
+    if !requests::is_namespace_active(view, namespace) {
         return plan;
     }
 

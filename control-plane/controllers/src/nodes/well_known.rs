@@ -2,11 +2,11 @@
 //! a machine that is also a server.
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Plan, Request, RequestAction, Timestamp, User,
+    Key, Object, Plan, Request, RequestAction, Timestamp, User,
     csi::CSI_NODES,
     k8s_openapi::api::{discovery::v1::EndpointSlice, storage::v1::CSINode},
     node::restriction::SEEN_AT_ANNOTATION,
-    resource::{CONFIG_MAPS, ENDPOINT_SLICES, NODES},
+    resource::{ENDPOINT_SLICES, NODES},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -34,9 +34,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         return vec![Key::new(NODES, "", key.name())];
     }
     let lists_servers = key.resource == ENDPOINT_SLICES && (key.namespace(), key.name()) == ("default", "kubernetes");
-    let has_level = key.resource == CONFIG_MAPS
-        && (key.namespace(), key.name()) == (ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
-    if lists_servers || has_level { all(view) } else { Vec::new() }
+    if lists_servers { all(view) } else { Vec::new() }
 }
 
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
@@ -68,9 +66,9 @@ fn has_label(node: &Object) -> bool {
     node.meta.labels.contains_key(CONTROL_PLANE)
 }
 
-/// `None` if that is not known. Servers of earlier releases let a node write where it was seen, and would never remove the label.
+/// `None` if that is not known.
 fn is_server(view: &View, node: &Object) -> Option<bool> {
-    let servers = view.get::<EndpointSlice>("default", "kubernetes").filter(|_| view.level() >= ClusterLevel::THREE)?;
+    let servers = view.get::<EndpointSlice>("default", "kubernetes")?;
     let mut addresses = servers.endpoints.iter().flatten().flat_map(|server| &server.addresses);
     Some(addresses.any(|address| Some(address.as_str()) == seen_at(node)))
 }

@@ -128,7 +128,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
 
     rollout.write(&mut plan, view, &user, now);
-    status::write(&mut plan, &user, &rollout, &hold, view.level(), now);
+    status::write(&mut plan, &user, &rollout, &hold, now);
     plan
 }
 

@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    ClusterLevel, FromJson, Key, Object, Plan, Request, Timestamp, User,
+    FromJson, Key, Object, Plan, Request, Timestamp, User,
     compose::pod_template,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec},
@@ -67,7 +67,7 @@ impl RolloutHold {
     /// with a missing image may stay in the cluster for days.
     pub fn of<'a>(view: &View, workload: &Object, outdated: impl Iterator<Item = &'a Arc<Object>>) -> RolloutHold {
         let mut hold = RolloutHold::default();
-        if view.level() < ClusterLevel::FIVE || ObjectOwner::of(workload).is_none() {
+        if ObjectOwner::of(workload).is_none() {
             return hold;
         }
         let previous = HoldCause::stored(workload);

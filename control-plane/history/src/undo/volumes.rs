@@ -1,7 +1,7 @@
 //! What an undo can do about the files of local volumes, and what it must not pretend to do.
 
 use copepod_api::{
-    ClusterLevel, FromJson, StatusResult,
+    FromJson, StatusResult,
     k8s_openapi::api::{core::v1::PersistentVolume, storage::v1::StorageClass},
     persistent_volumes::{self, LOCAL_PROVISIONER},
     resource::PERSISTENT_VOLUME_CLAIMS,
@@ -49,15 +49,10 @@ fn kept_volume<'a>(past: &PastReader, claim: &'a Value) -> Option<&'a str> {
     claim["spec"]["volumeName"].as_str().filter(|_| class.provisioner == LOCAL_PROVISIONER)
 }
 
-/// Whether a claim may ask for files by its annotation.
-fn can_adopt(past: &PastReader) -> bool {
-    past.view.level() >= ClusterLevel::THREE
-}
 
 /// Has `claim` ask for the files of the one that was deleted.
 pub(super) fn ask_for_previous_files(past: &PastReader, deleted: &Value, claim: &mut Value) {
-    if can_adopt(past)
-        && let Some(volume) = kept_volume(past, deleted)
+    if let Some(volume) = kept_volume(past, deleted)
     {
         ClaimEdit::new().adopts(Some(volume)).apply(claim);
     }
@@ -77,19 +72,15 @@ pub(super) fn step(
     let Some(volume) = kept_volume(past, &before).filter(|_| !super::is_controlled(&before)) else { return Ok(None) };
     let adopt = format!("have an administrator run `copepod volume adopt {volume}`");
     if !current["metadata"]["deletionTimestamp"].is_null() {
-        return Ok(Some(Err(match can_adopt(past) {
-            true => format!(
-                "its pods still use it. Delete them and then undo, because its node keeps the files for a day; or {adopt}, which \
-                 does both"
-            ),
-            false => format!("its pods still use it. To keep its files, {adopt}"),
-        })));
+        return Ok(Some(Err(format!(
+            "its pods still use it. Delete them and then undo, because its node keeps the files for a day; or {adopt}, which \
+             does both"
+        ))));
     }
     if current["spec"]["volumeName"] == volume {
         return Ok(None);
     }
-    if by.is_some() || !can_adopt(past) {
-        let by = by.unwrap_or_default();
+    if let Some(by) = by {
         return Ok(Some(Err(format!(
             "it was created again{by}. If it is missing its previous files, {adopt} within a day"
         ))));

@@ -130,7 +130,6 @@ impl ClusterAlerts {
     }
 
     async fn try_in_namespace(&self, view: &View, trial: ReceiverTrial) -> StatusResult<Value> {
-        copepod_alerts::require_namespace_settings(view).map_err(Status::bad_request)?;
         let namespace = trial.namespace.clone();
         if !lock(&self.trials).insert(namespace.clone()) {
             let why = format!("another test of the receivers of {namespace} is under way; try again when it is over");
@@ -214,8 +213,9 @@ fn add_settings(answer: &mut Value, view: &View, namespace: &str, may_read: &dyn
     set_field(answer, ["silences"], json!(silences));
     let networks = view.get::<ConfigMap>(ALERTS_NAMESPACE, AlertReceiver::NETWORKS_CONFIG_MAP).filter(|_| sees_all);
     set_field(answer, ["allowedNetworks"], json!(networks.and_then(|map| map.data.clone())));
-    let refusal = copepod_alerts::require_namespace_settings(view).err();
-    set_field(answer, ["namespaceSettings"], json!({"refusal": refusal}));
+    if copepod_api::Gate::ImpliedCapabilities.is_needed() {
+        set_field(answer, ["namespaceSettings"], json!({"refusal": null}));
+    }
 }
 
 async fn send_tests(courier: &Courier, view: &View, trial: &ReceiverTrial, object: FindingSubject) -> Value {

@@ -2,7 +2,7 @@
 //! for GPUs. Their templates do not change, so storing a login or installing a device plugin restarts no running service.
 
 use copepod_api::{
-    ClusterLevel, StatusResult,
+    StatusResult,
     compose::{
         ONE_OFF_LABEL, SERVICE_LABEL,
         file_transfer::RECEIVER_ANNOTATION,
@@ -28,7 +28,7 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &mut Value) -> S
 
     add_logins(&txn.view, write.namespace(), spec);
 
-    if txn.view.level() >= ClusterLevel::FIVE && list_at(spec, "containers").iter().any(requests_gpu) {
+    if list_at(spec, "containers").iter().any(requests_gpu) {
         let resource = gpu_resource(txn.view.objects(&NODES, None).map(|node| &**node));
         for container in each(spec, "containers").filter(|container| requests_gpu(container)) {
             use_resource(container, resource);

@@ -5,7 +5,7 @@
 //! Admission plugins, policies and webhooks get an apply's pins inline, and `store` then moves them to annotations.
 
 use copepod_api::{
-    ClusterLevel, Patch, Request, RequestAction, StatusResult,
+    Patch, Request, RequestAction, StatusResult,
     compose::pod_template,
     images,
     json::text_at,
@@ -24,7 +24,7 @@ use crate::{KindEntry, json::find_mut, pod_specs::pod_spec_path, write_txn::Writ
 pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { mutate, ..NONE };
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value) -> StatusResult<()> {
-    // Jobs and CronJobs are pinned only by releases, as the controllers of 0.2.0 would not keep their images.
+    // Jobs and CronJobs are pinned only by releases.
     let is_apply = matches!(write.request.options.purpose, Some(TxnPurpose::Apply(_)));
     if is_apply && applied_workload(write.entry, write.request).is_some() && write.entry.kind.group == "apps" {
         change_images(write.entry, workload, |image| pin(&txn.view, write.namespace(), image));
@@ -37,10 +37,10 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &mut Value)
 }
 
 /// Moves the pins of a workload into annotations if Copepod writes it, or if somebody changes an image. Other writes leave
-/// an inline pin of 0.4.0 alone, because their field manager would become the owner of its `image`.
-pub(crate) fn store(view: &View, write: &ObjectWrite<'_>, workload: &mut Value) {
+/// a stored inline pin alone, because their field manager would become the owner of its `image`.
+pub(crate) fn store(write: &ObjectWrite<'_>, workload: &mut Value) {
     let is_immutable = write.old.is_some() && write.is_of(&JOBS);
-    if !is_workload(write.entry) || is_immutable || view.level() < ClusterLevel::FIVE {
+    if !is_workload(write.entry) || is_immutable {
         return;
     }
 

@@ -1,7 +1,7 @@
 //! Rejects annotations about rollouts that would have no effect: whoever sets one relies on it.
 
 use copepod_api::{
-    ClusterLevel, StatusResult,
+    StatusResult,
     resource::DEPLOYMENTS,
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, MIN_UPTIME},
 };
@@ -15,7 +15,7 @@ pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 const OWN: &str = "metadata.annotations";
 const OF_TEMPLATE: &str = "spec.template.metadata.annotations";
 
-fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &Value) -> StatusResult<()> {
+fn validate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &Value) -> StatusResult<()> {
     let kind = &write.entry.kind;
     if kind.group != "apps" || !["deployments", "statefulsets", "daemonsets"].contains(&&*kind.plural) {
         return Ok(());
@@ -28,11 +28,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, workload: &Value) -
                 Some(_) if place != proper => format!("belongs in {proper}"),
                 Some("false") if key == AUTO_ROLLBACK => continue,
                 Some(_) if proper == OWN && !write.is_of(&DEPLOYMENTS) => "is supported only for Deployments".into(),
-                // A leader of version 0.1.0 would let a bad release through.
-                Some("true") if key == AUTO_ROLLBACK => match txn.view.level().require(ClusterLevel::TWO, key) {
-                    Ok(()) => continue,
-                    Err(why) => return Err(write.forbidden(workload, format!("{place}: {why}"))),
-                },
+                Some("true") if key == AUTO_ROLLBACK => continue,
                 Some(_) if key == AUTO_ROLLBACK => "must be \"true\" or \"false\"".into(),
                 Some(value) if value.parse::<u32>().is_ok() => continue,
                 Some(_) => "must be a number of seconds, such as \"30\"".into(),
@@ -51,11 +47,13 @@ mod tests {
     use crate::tests::fixture::{self, Fixture};
 
     #[test]
-    fn automatic_rollback_is_refused_while_an_old_server_may_lead() {
-        let (mut cluster, mut web) = (Fixture::new(), fixture::deployment("web"));
+    fn automatic_rollback_is_true_or_false() {
+        let mut cluster = Fixture::new();
+        let mut web = fixture::deployment("web");
+        web["metadata"]["annotations"] = json!({AUTO_ROLLBACK: "yes"});
+        assert!(fixture::refusal(cluster.create("deployments", web.clone())).contains(r#"must be "true" or "false""#));
+
         web["metadata"]["annotations"] = json!({AUTO_ROLLBACK: "true"});
-        assert!(fixture::refusal(cluster.create("deployments", web.clone())).contains("needs cluster level 2"));
-        cluster.one(ClusterLevel::TWO.create()).unwrap();
         cluster.create("deployments", web).unwrap();
     }
 }

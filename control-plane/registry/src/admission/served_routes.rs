@@ -8,7 +8,7 @@ use copepod_api::{
 use copepod_gateways::{
     claim_order::CLAIM_ORDER,
     claims::{order_after, refusals},
-    ingress_reports::{unkept_rate_limit, write_warnings},
+    ingress_reports::{write_warnings},
     listeners::KnownListeners,
     objects::{GATEWAYS, LISTENER_SETS, route_kind},
     shared_limits,
@@ -87,12 +87,6 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     }
     let Some((after, key)) = with_object(txn, write, object) else { return Ok(()) };
     if let Some(ingress) = after.object(&key).filter(|_| warns) {
-        // One that is stored stays editable, and has an event: to close its route would make an upgrade an outage.
-        if let Some(why) = unkept_rate_limit(&txn.view, ingress)
-            && txn.view.object(&key).is_none_or(|stored| unkept_rate_limit(&txn.view, stored).is_none())
-        {
-            return Err(write.forbidden(object, why));
-        }
         let options = &write.request.options;
         let warnings = write_warnings(&txn.view, ingress, options.dry_run, options.field_manager == CLI_MANAGER);
         warnings.into_iter().for_each(|warning| txn.warn(warning));
@@ -110,31 +104,4 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
         errors.forbidden(&excess.field, &excess.message);
         Status::invalid(&write.entry.kind, key.name(), errors)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use copepod_api::ClusterLevel;
-    use serde_json::json;
-
-    use crate::tests::fixture::{self, Fixture};
-
-    #[test]
-    fn a_new_rate_limit_is_refused_while_an_old_gateway_may_serve() {
-        let mut cluster = Fixture::new();
-        let limited = |name: &str| {
-            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-            json!({
-                "metadata": {"name": name, "annotations": {"nginx.ingress.kubernetes.io/limit-rps": "5"}},
-                "spec": {"ingressClassName": "front", "defaultBackend": backend},
-            })
-        };
-        cluster.create("ingresses", limited("stored")).unwrap();
-        let class = json!({"metadata": {"name": "front"}, "spec": {"controller": "copepod.io/gateway"}});
-        cluster.create("ingressclasses", class).unwrap();
-        cluster.merge("ingresses/stored", json!({"metadata": {"labels": {"a": "b"}}})).unwrap();
-        assert!(fixture::refusal(cluster.create("ingresses", limited("new"))).contains("needs cluster level 2"));
-        cluster.one(ClusterLevel::TWO.create()).unwrap();
-        cluster.create("ingresses", limited("new")).unwrap();
-    }
 }

@@ -1,4 +1,4 @@
-//! Refuses a request for a standby that could not be met: a bad interval, or a cluster level that knows no standbys.
+//! Refuses a request for a standby with an invalid interval.
 //!
 //! A claim that a controller creates from a template is let through, so that its pod starts. Its status names the cause.
 
@@ -6,7 +6,7 @@ use copepod_api::{
     StatusResult,
     persistent_volumes::LOCAL_PROVISIONER,
     resource::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES},
-    standby::{STANDBY_ANNOTATION, STANDBY_LEVEL, STANDBY_PARAMETER, parse_interval},
+    standby::{STANDBY_ANNOTATION, STANDBY_PARAMETER, parse_interval},
 };
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use crate::write_txn::WriteTxn;
 
 pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 
-fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
+fn validate(_: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {
     let user = &write.request.user;
     let is_controller = user.name.starts_with("system:controller:") && user.is_in("system:masters");
     let (field, read): (String, fn(&Value) -> &Value) = if write.is_of(&PERSISTENT_VOLUME_CLAIMS) && !is_controller {
@@ -28,12 +28,7 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> 
     let Some(text) = read(object).as_str().filter(|text| write.old.is_none_or(|old| read(old) != text)) else {
         return Ok(());
     };
-    let allowed = match parse_interval(text) {
-        Ok(Some(_)) => txn.view.level().require(STANDBY_LEVEL, "a standby"),
-        Ok(None) => Ok(()),
-        Err(error) => Err(error.to_string()),
-    };
-    allowed.map_err(|why| write.forbidden(object, format!("{field}: {why}")))
+    parse_interval(text).map(drop).map_err(|why| write.forbidden(object, format!("{field}: {why}")))
 }
 
 #[cfg(test)]
@@ -46,7 +41,7 @@ mod tests {
     use crate::tests::fixture::Fixture;
 
     #[test]
-    fn a_class_needs_a_valid_interval_and_the_level() {
+    fn a_class_needs_a_valid_interval() {
         let mut cluster = Fixture::new();
         let create = |cluster: &mut Fixture, name: &str, provisioner: &str, interval: &str| {
             let object = json!({
@@ -57,9 +52,7 @@ mod tests {
                 Request::of::<StorageClass>(&User::system("admin"), "", name, "", RequestAction::Create { object });
             cluster.one(request).err().map(|status| status.message().to_owned())
         };
-        assert!(create(&mut cluster, "a", LOCAL_PROVISIONER, "5m").unwrap().contains("needs cluster level 3"));
         assert_eq!(create(&mut cluster, "b", LOCAL_PROVISIONER, "off"), None);
-        cluster.one(STANDBY_LEVEL.create()).unwrap();
         assert_eq!(create(&mut cluster, "c", LOCAL_PROVISIONER, "5m"), None);
         assert!(
             create(&mut cluster, "d", LOCAL_PROVISIONER, "5").unwrap().contains(r#"parameters.standby: "5" is not"#)

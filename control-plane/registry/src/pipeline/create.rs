@@ -72,7 +72,7 @@ pub fn create_decoded(
         // A container that a webhook added needs its limits and its token, too.
         admission::mutate(txn, &write, &mut object)?;
     }
-    admission::image_pins::store(&txn.view, &write, &mut object);
+    admission::image_pins::store(&write, &mut object);
     fill_system_fields(txn, entry, &mut object)?;
     (entry.strategy.prepare)(txn, request, &mut object);
     entry.apply_defaults(&mut object);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Object, Request, Status, StatusResult, Timestamp, WriteResponse,
+    DeleteOptions, Object, Request, Status, StatusResult, Timestamp, WriteResponse,
     compose::PROJECT_LABEL,
     request::{DeletionPropagation, TxnPurpose},
     resource::REPLICATION_CONTROLLERS,
@@ -37,7 +37,6 @@ pub fn delete(
     node_restriction::check(txn, entry, request, None, Some(live.value()))?;
     dynamic_admission::admit(txn, &AdmissionAttributes::of(entry, request, Some(live.value())), &Value::Null)?;
     let is_ordered = request.options.purpose == Some(TxnPurpose::DeleteInOrder)
-        && txn.view.level() >= ClusterLevel::FOUR
         && STOP_ORDER_KINDS.contains(&live.key.resource)
         && live.meta.labels.contains_key(PROJECT_LABEL);
     let left = delete_object(txn, entry, &live, options, is_ordered.then_some(STOP_ORDER_FINALIZER))?;

@@ -3,7 +3,7 @@
 
 use copepod_access::node_keys::{self, NodeKey, REVOCATIONS};
 use copepod_api::{
-    ClusterLevel, Key, Object, Request, RequestAction, RequestTarget, StatusResult, User, WriteOptions,
+    Key, Object, Request, RequestAction, RequestTarget, StatusResult, User, WriteOptions,
     node::restriction::{NODE_KEY_ANNOTATION, NODE_SERVICE_USER},
     resource::NODES,
 };
@@ -17,7 +17,7 @@ const NODE_ANNOTATION: &str = "copepod.io/former-node";
 
 /// Call it before `live` is replaced by `new`, or removed.
 pub fn revoke(txn: &mut WriteTxn<'_>, live: &Object, new: Option<&Value>) -> StatusResult<()> {
-    if live.key.resource != NODES || txn.view.level() < ClusterLevel::TWO {
+    if live.key.resource != NODES {
         return Ok(());
     }
     let Some(former) = live.meta.annotations.get(NODE_KEY_ANNOTATION).and_then(NodeKey::parse) else { return Ok(()) };
@@ -53,7 +53,6 @@ mod tests {
     /// With the Node `n1`, which has the key `a`.
     fn cluster() -> Fixture {
         let mut cluster = Fixture::new();
-        cluster.one(ClusterLevel::TWO.create()).unwrap();
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
         let definition = json!({"metadata": {"name": "revocations.copepod.io"}, "spec": {
             "group": "copepod.io", "scope": "Cluster", "names": {"plural": "revocations", "kind": "Revocation"},

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, Key, Request, apply,
+    Key, Request, apply,
     compose::{PROJECT_LABEL, pod_template},
     json::{self, at, find_text, list_at, map_at, text_at},
     resource::SECRETS,
@@ -27,7 +27,7 @@ pub fn remove(
 ) -> Vec<String> {
     let mut removed = Vec::new();
     let is_service = at(stated, "metadata.labels").get(PROJECT_LABEL).is_some() && pod_template(stated).is_object();
-    if !is_service || txn.view.level() < ClusterLevel::FOUR {
+    if !is_service {
         return removed;
     }
 

@@ -134,7 +134,7 @@ pub fn replace(
     }
     restrict_to_subresource(entry, request, &mut new, old);
     if request.target.subresource.is_empty() && live.partial().is_none() {
-        admission::image_pins::store(&txn.view, &write, &mut new);
+        admission::image_pins::store(&write, &mut new);
     }
     super::stopped_workloads::update(txn, entry, request, &mut new);
     let is_of_status =

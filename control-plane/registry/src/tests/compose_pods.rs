@@ -1,7 +1,6 @@
 //! What the pods of Compose services get from the cluster.
 
 use copepod_api::{
-    ClusterLevel,
     compose::{
         SERVICE_LABEL,
         gpus::{NVIDIA_GPU, SHARED_GPU},
@@ -42,8 +41,6 @@ fn services_share_gpus_unless_a_node_has_the_device_plugin() {
     let two_of = |name: &str| json!({"limits": {name: "2"}, "requests": {name: "2"}});
 
     let mut world = Fixture::new();
-    assert_eq!(resources(&world.create("pods", of_service(with_gpu("early"))).unwrap()), two_of(NVIDIA_GPU));
-    world.one(ClusterLevel::FIVE.create()).unwrap();
     assert_eq!(resources(&world.create("pods", with_gpu("manifest")).unwrap()), two_of(NVIDIA_GPU));
 
     let mut shared = of_service(with_gpu("shared"));

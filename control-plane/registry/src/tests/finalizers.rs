@@ -1,6 +1,6 @@
 //! The cluster's own finalizers hold, although `kubectl replace` overwrites the list.
 
-use copepod_api::{ClusterLevel, DeleteOptions};
+use copepod_api::{DeleteOptions};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, service};
@@ -17,18 +17,15 @@ fn definition() -> Value {
 }
 
 #[test]
-fn a_crd_gets_its_finalizer_when_it_is_deleted_and_earlier_while_older_servers_may_lead() {
-    for (level, before) in [(ClusterLevel::TWO, json!([CLEANUP])), (ClusterLevel::THREE, Value::Null)] {
+fn a_crd_gets_its_finalizer_when_it_is_deleted() {
         let mut world = Fixture::new();
-        world.one(level.create()).unwrap();
         world.create("customresourcedefinitions", definition()).unwrap();
-        assert_eq!(world.update(DEFINITION, definition()).unwrap()["metadata"]["finalizers"], before);
+        assert_eq!(world.update(DEFINITION, definition()).unwrap()["metadata"]["finalizers"], Value::Null);
         let deleted = world.delete(DEFINITION, DeleteOptions::default()).unwrap();
         assert_eq!(deleted["metadata"]["finalizers"], json!([CLEANUP]));
         assert!(deleted["status"]["conditions"].as_array().unwrap().iter().any(|it| it["type"] == "Terminating"));
         world.merge(DEFINITION, json!({"metadata": {"finalizers": null}})).unwrap();
         assert_eq!(world.get(DEFINITION), None);
-    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Applies after other tools have written an object: hot fixes, client-side applies and autoscalers.
 
-use copepod_api::{ClusterLevel, Patch, Request, RequestAction, Status, compose::PROJECT_LABEL, request::TxnPurpose};
+use copepod_api::{Patch, Request, RequestAction, Status, compose::PROJECT_LABEL, request::TxnPurpose};
 use serde_json::{Value, json};
 
 use super::fixture::{self, Fixture};
@@ -191,7 +191,6 @@ fn an_edit_that_overrides_a_variable_of_a_compose_service_is_removed() {
         [(PROJECT_LABEL, "KEY", true), (PROJECT_LABEL, "B", true), ("app", "KEY", false)]
     {
         let mut cluster = Fixture::new();
-        cluster.one(ClusterLevel::FOUR.create()).unwrap();
         let mut file = manifest(json!({"envFrom": [{"secretRef": {"name": "env"}}]}));
         file["metadata"]["labels"] = json!({label: "shop"});
         let [first, next] = ["KEY", next_key].map(|key| {

@@ -1,7 +1,7 @@
 //! Stopped workloads, and the ordered deletion of a Compose project.
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Patch, RequestAction, compose::PROJECT_LABEL, request::TxnPurpose, stops,
+    DeleteOptions, Patch, RequestAction, compose::PROJECT_LABEL, request::TxnPurpose, stops,
 };
 use serde_json::json;
 
@@ -34,12 +34,8 @@ fn stays_after(cluster: &mut Fixture, purpose: TxnPurpose) -> bool {
 }
 
 #[test]
-fn a_deletion_waits_for_its_turn_only_at_level_four_and_until_a_plain_one_follows() {
+fn a_deletion_waits_for_its_turn_until_a_plain_one_follows() {
     let mut cluster = Fixture::new();
-    apply(&mut cluster, "shop");
-    assert!(!stays_after(&mut cluster, TxnPurpose::DeleteInOrder));
-
-    cluster.one(ClusterLevel::FOUR.create()).unwrap();
     apply(&mut cluster, "shop");
     for _ in 0..2 {
         assert!(stays_after(&mut cluster, TxnPurpose::DeleteInOrder));

@@ -4,7 +4,7 @@
 //! failed pull, or the GPU resource of a device plugin that was installed in the meantime.
 
 use copepod_api::{
-    ClusterLevel, DeleteOptions, Key, Object, Plan, Timestamp, User,
+    DeleteOptions, Key, Object, Plan, Timestamp, User,
     compose::{
         SERVICE_LABEL,
         gpus::{NVIDIA_GPU, SHARED_GPU, gpu_resource},
@@ -67,8 +67,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         if let Some(secret) = untried_login(view, pod) {
             replace(&mut plan, pod, format!("the Secret {secret} has a registry login that the pod has not tried"));
         }
-    } else if view.level() >= ClusterLevel::FIVE
-        && let Some(requested) = requested_gpu(pod)
+    } else if let Some(requested) = requested_gpu(pod)
     {
         let offered = gpu_resource(view.objects(&NODES, None).map(|node| &**node));
         if offered == requested {
@@ -189,8 +188,6 @@ mod tests {
     fn a_pod_that_waits_for_a_shared_gpu_is_replaced_when_a_plugin_arrives() {
         let container = json!({"name": "web", "resources": {"limits": {SHARED_GPU: "1"}}});
         let mut world = with_pod(json!({"containers": [container]}), json!({"phase": "Pending"}));
-        let level = json!({"data": {ClusterLevel::KEY: "5"}});
-        world.create("", "configmaps", "ConfigMap", ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, level);
         assert!(!is_replaced(&world));
 
         world.edit("nodes n1", |node| node["status"]["capacity"] = json!({NVIDIA_GPU: "1"}));

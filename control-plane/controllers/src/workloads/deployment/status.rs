@@ -1,7 +1,7 @@
 //! The status of a Deployment: counts, and whether its rollout makes progress.
 
 use copepod_api::{
-    ClusterLevel, Patch, Plan, RequestAction, Timestamp, User,
+    Patch, Plan, RequestAction, Timestamp, User,
     k8s_openapi::{
         api::apps::v1::{DeploymentCondition, DeploymentStatus},
         apimachinery::pkg::apis::meta::v1::Time,
@@ -31,7 +31,6 @@ pub fn write(
     user: &User,
     rollout: &DeploymentRollout<'_>,
     hold: &RolloutHold,
-    level: ClusterLevel,
     now: Timestamp,
 ) {
     let known = rollout.deployment.status.clone().unwrap_or_default();
@@ -46,7 +45,7 @@ pub fn write(
         conditions.set(AVAILABLE, "False", "MinimumReplicasUnavailable", message);
     }
     let deadline = rollout.spec.progress_deadline_seconds.filter(|seconds| *seconds != NO_DEADLINE);
-    let is_rolled_back = report_rollback(&mut conditions, rollout, level);
+    let is_rolled_back = report_rollback(&mut conditions, rollout);
     match deadline {
         _ if is_rolled_back => {}
         None => conditions.remove(PROGRESSING),
@@ -102,7 +101,7 @@ fn count(rollout: &DeploymentRollout<'_>, known: &DeploymentStatus) -> Deploymen
 }
 
 /// Reports a failed release with the one reason that kubectl, Helm and Flux take for a failure. Returns whether it has.
-fn report_rollback(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>, level: ClusterLevel) -> bool {
+fn report_rollback(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>) -> bool {
     let known = rollout.deployment.status.as_ref().and_then(RolloutFailure::of);
     let Some(message) = rollout.rollback_message() else {
         if known.is_some_and(RolloutFailure::is_rollback) {
@@ -114,15 +113,7 @@ fn report_rollback(conditions: &mut Conditions, rollout: &DeploymentRollout<'_>,
     if known != Some(RolloutFailure::RolledBack(&message)) {
         conditions.replace(PROGRESSING, "False", DEADLINE_EXCEEDED, &message);
     }
-    // Version 0.2.0 would never remove it.
-    if level >= ClusterLevel::THREE {
-        conditions.set(
-            ROLLED_BACK_CONDITION,
-            "True",
-            "ReleaseFailed",
-            "An earlier revision runs in place of the newest.",
-        );
-    }
+    conditions.set(ROLLED_BACK_CONDITION, "True", "ReleaseFailed", "An earlier revision runs in place of the newest.");
     true
 }
 

@@ -20,8 +20,7 @@ pub const CHECKS: &[Check] = &[
     app_armor,
     selinux,
     // Kubernetes allows pods with `hostUsers: false` an unmasked /proc, since root of a user namespace is harmless
-    // there. Nodes of Copepod have no user namespaces. Current agents reject such pods, but older agents, which may
-    // still be in the cluster, run them as root of the machine. So `hostUsers` is ignored here.
+    // there. Nodes of Copepod have no user namespaces. So `hostUsers` is ignored here.
     |pod| {
         pod.violation("procMount", "must not set securityContext.procMount to \"Unmasked\"", |container| {
             container["securityContext"]["procMount"].as_str().is_some_and(|mount| mount != "Default")

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, Object, StatusResult,
+    Object, StatusResult,
     jsonpath::JsonPath,
     validation::{field::FieldErrors, names as rules_of_names},
 };
@@ -98,12 +98,7 @@ fn default(definition: &mut Value) {
 }
 
 /// Names are accepted in the transaction that asks for them, so no other definition can take them meanwhile.
-fn admit(txn: &mut WriteTxn<'_>, definition: &mut Value, old: Option<&Object>) -> StatusResult<()> {
-    // Servers of earlier releases add no finalizer at the deletion.
-    let is_terminating = old.is_some_and(|old| old.meta.is_terminating());
-    if txn.view.level() < ClusterLevel::THREE && !is_terminating {
-        object_meta::add_finalizer(definition, accepted_names::CLEANUP);
-    }
+fn admit(txn: &mut WriteTxn<'_>, definition: &mut Value, _: Option<&Object>) -> StatusResult<()> {
     accepted_names::accept_names(txn, definition);
     Ok(())
 }

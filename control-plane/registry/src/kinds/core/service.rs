@@ -237,7 +237,7 @@ fn keep_allocations(view: &View, object: &mut Value, old: &Value) {
 
 /// Allocates the addresses and ports that the service needs and does not have.
 fn allocate(txn: &mut WriteTxn<'_>, object: &mut Value, old: Option<&Value>) -> StatusResult<()> {
-    stable_address::admit(txn.view.level(), object, old);
+    stable_address::admit(object, old);
     let name = text_at(object, "metadata.name").to_owned();
     let mut errors = FieldErrors::default();
     let needs_ports = has_node_ports(&txn.view, object);

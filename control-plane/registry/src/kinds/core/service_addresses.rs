@@ -182,8 +182,6 @@ fn check_list(spec: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::ClusterLevel;
-
     use super::*;
     use crate::tests::fixture::{self, Fixture, refusal};
 
@@ -191,10 +189,8 @@ mod tests {
     fn a_service_gains_and_releases_a_family_in_a_cluster_that_has_added_ipv6() {
         let mut txn = Fixture::new();
         let range = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": ["10.96.0.0/16", "fd00:1::/112"]}});
-        assert!(refusal(txn.create("servicecidrs", range.clone())).contains("needs cluster level 2"));
         let early = fixture::service("early", json!({"ipFamilyPolicy": "PreferDualStack"}));
         let early = txn.create("services", early).unwrap();
-        txn.one(ClusterLevel::TWO.create()).unwrap();
         for (typo, expected) in [("fd00:1::/128", "too small"), ("fd00:1::5/112", "bits set beyond")] {
             let mut range = range.clone();
             range["spec"]["cidrs"][1] = json!(typo);
