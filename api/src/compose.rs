@@ -74,7 +74,7 @@ pub const AWAIT_ATTACH_ANNOTATION: &str = "copepod.io/await-attach";
 /// can have this path, so the command fails on servers and agents that do not know it.
 pub const EXEC_AS_COMMAND: &str = "/dev/null/copepod-exec-as";
 
-/// The prefix of the variables that hold secret parts of a container's commands. From cluster level 4 on, nodes also
+/// The prefix of the variables that hold secret parts of a container's commands. Nodes also
 /// expand references to them in probes and hooks.
 pub const COMMAND_VALUE_PREFIX: &str = "COMPOSE_VALUE_";
 

@@ -73,7 +73,7 @@ pub struct DrainStatus {
     pub jobs: JobWait,
 }
 
-/// A drain's wait for running Jobs. It is not a `DrainState`, because clients of version 0.4.0 could not read one.
+/// A drain's wait for running Jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobWait {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct EncryptionStatus {
-    /// The id of the current data key; `None` below cluster level 2.
+    /// The id of the current data key, if there is one.
     pub data_key: Option<String>,
     pub source: String,
     /// The `key_id` of the KMS key that the server's next start needs.

@@ -11,7 +11,7 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// The name in the path of a search. No pod can have it, so servers of 0.3.0 respond with 404.
+/// The name in the path of a search. No pod can have it.
 pub const ANY_POD: &str = "-";
 
 /// Starts a line that reports a part of the period whose logs are, or may be, missing.

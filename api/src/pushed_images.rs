@@ -20,7 +20,7 @@ pub const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages"
 /// The subresource through which blobs are written and read.
 pub const CONTENT: &str = "content";
 
-/// The annotation of nodes whose agents keep pushed images. Agents of earlier versions do not.
+/// The annotation of nodes whose agents keep pushed images. Every agent of Copepod does, but a kubelet does not.
 pub const KEEPS_IMAGES: &str = "copepod.io/keeps-images";
 
 /// The annotation of a PushedImage that keeps one manifest of another for the revisions that run it: that one's name.
@@ -257,7 +257,7 @@ pub struct PushReceiver {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageContentRequest {
     pub namespace: String,
-    /// Tells the namespace from earlier ones of its name. Servers of version 0.2.0 send none.
+    /// Tells the namespace from earlier ones of its name.
     #[serde(default)]
     pub namespace_uid: Option<String>,
     pub operation: ImageContentOperation,
@@ -270,7 +270,7 @@ pub enum ImageContentOperation {
     Offsets,
     /// The body is a chunk. The answer is the offset at which the blob goes on, or `null`.
     Write { blob: PushedBlob, offset: u64 },
-    /// The answer is a `PushInventory`. Agents before version 0.5.0 reject this operation and the next.
+    /// The answer is a `PushInventory`.
     Inventory,
     /// The body is a piece of a blob, compressed with zstd.
     Piece,
@@ -278,12 +278,12 @@ pub enum ImageContentOperation {
     Seal { manifest: String },
     /// The answer is a chunk of a blob of a sealed image.
     Read { manifest: String, digest: String, offset: u64 },
-    /// The answer is the list of an image's `VOLUME` paths. With `manifest`, it is a sealed image. Otherwise it is the
+    /// The answer is the `ImageMetadata` of an image. With `manifest`, it is a sealed image. Otherwise it is the
     /// one that a pod would get from the node or a registry, and the body is a list of pull Secrets.
     Volumes {
         image: String,
         manifest: Option<String>,
-        /// Asks for `ImageMetadata` instead of the list. Agents of version 0.3.0 ignore this field.
+        /// Sent only for `Gate::ImpliedCapabilities`.
         #[serde(default)]
         metadata: bool,
     },
@@ -293,7 +293,7 @@ pub enum ImageContentOperation {
     Find { image: String, secrets: BTreeSet<String> },
     /// Seals a pulled image for the namespace, if one of these Secrets permits that. The answer is an `ImageOffer`.
     Offer { image: String, secrets: BTreeSet<String> },
-    /// Gets the `PrefetchedImage` in the body, from cluster level 5 on. Each part of the answer is one byte with the
+    /// Gets the `PrefetchedImage` in the body. Each part of the answer is one byte with the
     /// percentage that has arrived.
     Prefetch,
 }

@@ -63,7 +63,7 @@ pub struct ReleaseMetadata {
 #[serde(default, rename_all = "camelCase")]
 pub struct ReleaseSpec {
     pub project: String,
-    /// What people see instead of `project` if nobody chose that name. Servers up to 0.4.0 do not set it.
+    /// What people see instead of `project` if nobody chose that name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub title: String,
     pub number: u64,
@@ -164,8 +164,7 @@ pub struct ReleaseStatus {
     /// By image that has no pin in the manifests: the digest that its pods ran while the release was live.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub digests: BTreeMap<String, String>,
-    /// The workloads that are not ready, while the release is under way, or is live and has failed. Servers up to 0.4.0
-    /// do not write this field and the next two.
+    /// The workloads that are not ready, while the release is under way, or is live and has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workloads: Option<Vec<WorkloadVerdict>>,
     /// In the project's newest release: the number of `ReleaseHistory::live`.
@@ -217,8 +216,7 @@ pub struct ReleaseOrder {
     pub based_on: Option<u64>,
     /// By the complete name of a pushed image: its manifest, whatever is pushed meanwhile.
     pub images: BTreeMap<String, String>,
-    /// The names of the `images` that were pushed only as pins. The rollout moves their tags. It requires
-    /// cluster level 5.
+    /// The names of the `images` that were pushed only as pins. The rollout moves their tags.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub built: BTreeSet<String>,
     /// By complete name: the digests that the client has had resolved. Other tags keep their pins.
@@ -226,10 +224,10 @@ pub struct ReleaseOrder {
     pub digests: BTreeMap<String, String>,
     /// What a client needs to make the objects again with other variables. Servers only keep it.
     pub source: Value,
-    /// The objects may be only a part of the project. It requires cluster level 4.
+    /// The objects may be only a part of the project.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
-    /// The release to restore. From cluster level 5 on, the transaction may have objects, which are that release's
+    /// The release to restore. The transaction may have objects, which are that release's
     /// source converted with the current variables.
     pub rollback_to: Option<u64>,
 }

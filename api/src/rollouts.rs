@@ -39,11 +39,11 @@ pub const FAILURE: &str = "copepod.io/failure";
 /// Beside it if a container has caused the failure: `POD/CONTAINER`.
 pub const FAILED_CONTAINER: &str = "copepod.io/failed-container";
 
-/// The type of a condition that a Deployment has while it is rolled back, from cluster level 3 on. `Progressing` cannot
+/// The type of a condition that a Deployment has while it is rolled back. `Progressing` cannot
 /// say so: it has the one reason that kubectl, Helm and Flux take for a failure.
 pub const ROLLED_BACK_CONDITION: &str = "copepod.io/RolledBack";
 
-/// The type of a condition that a workload has, from cluster level 5 on, while it keeps old pods because their
+/// The type of a condition that a workload has while it keeps old pods because their
 /// replacements cannot start yet. Its reason is that of a `PullFailureKind` if a download has failed.
 pub const HELD_CONDITION: &str = "copepod.io/RolloutHeld";
 

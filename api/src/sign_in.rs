@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub const DEVICE_CODE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 
-/// An entry of `issuers` in `/copepod/v1/login`. Servers of version 0.2.0 send no `parameters` and no `deviceHasPkce`.
+/// An entry of `issuers` in `/copepod/v1/login`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SignInProvider {

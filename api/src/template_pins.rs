@@ -1,7 +1,7 @@
 //! Stores the pins of a pod template in its annotations, so that each `image` field keeps the user's text.
 //!
 //! A template has two forms that make the same pods. In the *inline* form, a pin replaces the image. Releases record that
-//! form, pods get it, and workloads have it below cluster level 5. In the *annotated* form, a container's pin is in an
+//! form, pods get it, and stored workloads may have it. In the *annotated* form, a container's pin is in an
 //! annotation such as `digest.copepod.io/web: pulled-1a2b3c4d@sha256:…`. Code that compares or hashes templates uses the
 //! inline form, so a change of form restarts nothing.
 //!

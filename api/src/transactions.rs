@@ -195,7 +195,6 @@ impl<M> ApplyRequest<M> {
     pub fn source(&self) -> Option<&str> {
         if let Some(TxnPurpose::Apply(source)) = &self.purpose { Some(source) } else { None }
     }
-
 }
 
 impl ObjectPlace {
@@ -253,5 +252,4 @@ mod tests {
         let expected = json!({"objects": [object], "manager": "copepod", "force": false, "dryRun": false});
         assert_eq!(serde_json::from_str::<Value>(&sent).unwrap(), expected);
     }
-
 }

@@ -21,7 +21,7 @@ pub struct VirtualHost {
     /// It has no matches, and is served as another host is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alias: Option<HostAlias>,
-    /// All its actions then have `access`, so that earlier gateways close them.
+    /// All its actions then have `access`, because a gateway checks the certificate together with those rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_certificate: Option<ClientCertificateRule>,
     /// TLS connections go to the stream with the same key as they are.
@@ -98,7 +98,7 @@ pub struct RouteAction {
     pub allowed_clients: Vec<String>,
     pub is_invalid: bool,
     pub has_access_log: bool,
-    /// Why all requests are rejected. Such an action is also invalid and has no backends, for gateways that do not know this field.
+    /// Why all requests are rejected. Such an action is also invalid and has no backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,
     #[serde(skip)]
@@ -220,7 +220,7 @@ pub struct Redirect {
     /// Plain requests only; those with TLS go on.
     pub is_for_plain_requests: bool,
     pub status: u16,
-    /// A template for the whole URL. The parts above then say the same as nearly as they can, for earlier gateways.
+    /// A template for the whole URL. The parts above then approximate it, for the conversion to an HTTPRoute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub location: Option<String>,
 }
@@ -230,7 +230,7 @@ pub struct Redirect {
 pub struct Rewrite {
     pub host: Option<String>,
     pub path: Option<PathRewrite>,
-    /// A template with the meaning of nginx's `rewrite`. `path` then says the same as nearly as it can, for earlier gateways.
+    /// A template with the meaning of nginx's `rewrite`. `path` then approximates it, for the conversion to an HTTPRoute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
 }

@@ -148,7 +148,6 @@ pub enum RouteEntry {
     Datagrams(Arc<String>),
     Backend(Arc<BackendTarget>),
     Challenge(Arc<String>),
-    /// Earlier agents skip it, as they do the rules that name it.
     AuthFile(Arc<AuthFile>),
 }
 

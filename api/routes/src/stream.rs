@@ -28,7 +28,7 @@ pub struct PortSettings {
     pub has_proxy_protocol: bool,
     /// `Strict-Transport-Security`, for routes that redirect plain requests to HTTPS.
     pub hsts: Option<String>,
-    /// How long an idle HTTP/1 connection stays open, if not for the default time. Version 0.3.0 ignores this.
+    /// How long an idle HTTP/1 connection stays open, if not for the default time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_alive_seconds: Option<u32>,
 }

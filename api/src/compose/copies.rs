@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// Followed by the name of a volume: its `CopyLayout` as JSON. Nodes understand it from cluster level 4 on.
+/// Followed by the name of a volume: its `CopyLayout` as JSON.
 pub const COPY_ANNOTATION_PREFIX: &str = "copies.compose.copepod.io/";
 
 /// The symlinks, empty directories and owners of a copy. Paths are relative to its root.

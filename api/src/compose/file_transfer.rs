@@ -1,4 +1,4 @@
-//! The protocol by which `apply` writes a project's files to a PVC, from cluster level 4 on.
+//! The protocol by which `apply` writes a project's files to a PVC.
 //!
 //! The client executes `RECEIVE_COMMAND VOLUME` in a pod that has `RECEIVER_ANNOTATION`, and the node's agent answers in
 //! place of a program. Each request and each reply is a line of JSON, and every request has one reply. Paths are
@@ -71,7 +71,7 @@ pub enum FileRequest {
     Keep(Vec<u8>, SentKind),
     /// Deletes everything that was not protected.
     Prune,
-    /// Asks for the paths of everything but directories, up to this number. Nodes answer it from cluster level 5 on.
+    /// Asks for the paths of everything but directories, up to this number.
     List(usize),
 }
 

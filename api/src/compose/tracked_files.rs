@@ -1,4 +1,4 @@
-//! The files that Git tracks in a bind mount that has a PVC, from cluster level 5 on.
+//! The files that Git tracks in a bind mount that has a PVC.
 //!
 //! These files belong to a release, but containers write to the same volume, and no client takes part in an automatic
 //! rollback. So the release carries them in Secrets, and the node updates the volume before a container starts. To tell

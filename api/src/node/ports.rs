@@ -1,7 +1,7 @@
 //! What nodes confirm of the ports and routes that they were asked to serve.
 //!
-//! Addresses in the status of Services, Ingresses and Gateways follow from these reports. Agents up to version 0.2.0
-//! report nothing, and count as serving everything.
+//! Addresses in the status of Services, Ingresses and Gateways follow from these reports. A node without a report,
+//! such as that of a kubelet, counts as serving everything.
 
 use serde::{Deserialize, Serialize};
 

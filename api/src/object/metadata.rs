@@ -10,7 +10,7 @@ use crate::{Timestamp, object::string_map::StringMap};
 /// With the value `true`, this annotation says that the pod is being moved by a drain or by rebalancing.
 pub const REPLACE_ANNOTATION: &str = "copepod.io/replace";
 
-/// The value of that annotation while the pod's node has failed. Version 0.2.0 ignores it, and evicts the pod.
+/// The value of that annotation while the pod's node has failed.
 pub const REPLACE_FOR_FAILED_NODE: &str = "node-failed";
 
 /// The annotation in which kubectl keeps a copy of the object. Only clients read it, and they read the full object.

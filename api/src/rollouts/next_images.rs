@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Object;
 
-/// The annotation of a pod with its `NextImages` as JSON. It is written from cluster level 5 on.
+/// The annotation of a pod with its `NextImages` as JSON.
 pub const NEXT_IMAGES: &str = "copepod.io/next-images";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use k8s_openapi::api::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AUTO_ROLLBACK, FAILED_CONTAINER, FAILURE, MIGRATION, REVISION,
+    AUTO_ROLLBACK, FAILED_CONTAINER, MIGRATION, REVISION,
     verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
 };
 use crate::{

@@ -1,7 +1,7 @@
 //! A node is its key: which of the keys that were certified for a node's name still speaks for it.
 //!
 //! The leader records the key in the Node. When the Node is deleted or gets another key, the same transaction creates a
-//! Revocation of the former one, which outlasts the Node and which servers of version 0.2.0 enforce too.
+//! Revocation of the former one, which outlasts the Node.
 
 use copepod_api::{Key, Resource, node::restriction::NODE_KEY_ANNOTATION, resource::NODES};
 use copepod_store::View;

@@ -25,7 +25,6 @@ fn id_of(namespace: &str, name: &str) -> String {
     if namespace == ALERTS_NAMESPACE { name.to_owned() } else { format!("{namespace}/{name}") }
 }
 
-
 /// The namespaces whose receivers and silences count.
 fn homes(view: &View) -> impl Iterator<Item = &str> {
     let others = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());

@@ -1,7 +1,7 @@
 //! Times are seconds since the Unix epoch. A `Night` evaluates the rules every five seconds as the leader does, and
 //! less often over long stretches.
 
-use copepod_api::{ClusterLevel, EncodedObject, Key, Object, RequestAction, Resource, Revision, Timestamp};
+use copepod_api::{ClusterLevel, EncodedObject, Key, Object, Resource, Revision, Timestamp};
 use copepod_problems::render;
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -596,10 +596,7 @@ fn a_silence_in_a_namespace_holds_only_there_whatever_it_says() {
     for (home, named, expected) in [("bank", "", 0), ("bank", "shop", 0), ("shop", "", 1), (ALERTS_NAMESPACE, "", 2)] {
         let silence = json!({"namespace": named, "until": at(999)}).to_string();
         let map = json!({"metadata": {"namespace": home}, "data": {"a": silence}});
-        let all = silences(
-            &view_of_teams(vec![object("ConfigMap", AlertSilence::CONFIG_MAP, map)]),
-            at(0),
-        );
+        let all = silences(&view_of_teams(vec![object("ConfigMap", AlertSilence::CONFIG_MAP, map)]), at(0));
         let silenced = night.ledger.alerts.iter().filter(|alert| all.values().any(|it| alert.is_silenced_by(it)));
         assert_eq!(silenced.count(), expected, "in {home}, for {named:?}");
     }

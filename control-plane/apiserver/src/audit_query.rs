@@ -58,7 +58,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     }
     let mut answers = json!({});
     for ((name, _), answer) in peers.iter().zip(futures::future::join_all(asked).await) {
-        answers[name] = answer.unwrap_or_else(|| json!({"error": "it is unreachable, or runs an older version"}));
+        answers[name] = answer.unwrap_or_else(|| json!({"error": "it is unreachable"}));
     }
     answers[&source.server] = own.await.map_err(Status::internal)?;
     Ok(response::value(200, &answers, Encoding::Json))

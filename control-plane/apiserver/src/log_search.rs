@@ -99,7 +99,7 @@ pub async fn answer(
     for (node, answer) in nodes.into_iter().zip(answers) {
         match answer {
             Ok(pieces) => results.push(NodeLogLines::new(node, pieces)),
-            Err(refusal) => notices.extend(explain(&node, &refusal, known.contains(&node))?),
+            Err(refusal) => notices.extend(explain(&node, &refusal, known.contains(&node))),
         }
     }
     let lines = stream::iter([notices]).chain(merge::by_time(results)).map(move |piece| {
@@ -205,14 +205,12 @@ fn nodes_to_ask(
 }
 
 /// Returns the notice about a node that has not started its search.
-fn explain(node: &str, refusal: &Status, has_run_pods: bool) -> StatusResult<Vec<u8>> {
+fn explain(node: &str, refusal: &Status, has_run_pods: bool) -> Vec<u8> {
     let why = refusal.message();
     match refusal.code() {
-        // An agent of 0.3.0 looks for a pod with the name in the path.
-        404 => Err(Status::new(501, "NotImplemented", format!("node {node} must be upgraded to search logs"))),
-        _ if has_run_pods => Ok(notice(FAILED_PREFIX, &format!("the logs on node {node} are missing: {why}"))),
+        _ if has_run_pods => notice(FAILED_PREFIX, &format!("the logs on node {node} are missing: {why}")),
         // A simulated node has no logs.
-        400 => Ok(Vec::new()),
-        _ => Ok(notice(GONE_PREFIX, &format!("logs of earlier pods may be missing: {why}"))),
+        400 => Vec::new(),
+        _ => notice(GONE_PREFIX, &format!("logs of earlier pods may be missing: {why}")),
     }
 }

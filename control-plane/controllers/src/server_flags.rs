@@ -4,7 +4,7 @@
 //! wrote the flag, a restart would undo a later command. So the cluster stores what each server has reported, in the
 //! order of the changes, and the latest change is in effect. Removing a flag withdraws its value.
 //!
-//! The values are in Secrets, because some have credentials. Servers before 0.5.0 ignore them, and use their own flags.
+//! The values are in Secrets, because some have credentials.
 
 use std::time::Duration;
 

@@ -56,9 +56,6 @@ const UNWANTED: &[&str] = &[
     "Suspended",
 ];
 
-/// Only agents up to version 0.2.0 report this.
-const PROBES_UNANSWERED: &str = "ProbesUnanswered";
-
 const ROUTES_BROKEN: &str = "RoutesBroken";
 const PEERS_UNREACHABLE: &str = "PeersUnreachable";
 
@@ -90,11 +87,9 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
     let kind = text_at(&value, "kind");
     for condition in list_at(&value, "status.conditions") {
         let [type_, status, reason, message] = ["type", "status", "reason", "message"].map(|it| text_at(condition, it));
-        // No alert, because the neighbours may be off; but whoever asks about the node is told.
-        let is_unanswered = kind == "Node" && reason == PROBES_UNANSWERED;
         let cannot_reach_pods = kind == "Node" && PODS_UNREACHABLE.contains(&reason);
         let cannot_resolve = kind == "Node" && reason == NAME_SERVERS_DOWN;
-        if !is_unhealthy(kind, type_, status) && !is_unanswered && !cannot_reach_pods && !cannot_resolve {
+        if !is_unhealthy(kind, type_, status) && !cannot_reach_pods && !cannot_resolve {
             continue;
         }
         // The first follows from the state of its pods, and the other from spec.suspend.
@@ -114,9 +109,7 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         };
         let sentence = match (reason, message.as_str()) {
             ("", "") => state,
-            (PROBES_UNANSWERED | ROUTES_BROKEN | PEERS_UNREACHABLE | NAME_SERVERS_DOWN | DISK_FAILING, message) => {
-                message.to_owned()
-            }
+            (ROUTES_BROKEN | PEERS_UNREACHABLE | NAME_SERVERS_DOWN | DISK_FAILING, message) => message.to_owned(),
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
@@ -257,7 +250,7 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
             Cause::NodeNotReady,
             "check that the machine is on and reaches the servers, and run `copepod agent status` on it",
         ),
-        ("Node", "AddressConflict", _) | ("Node", _, PROBES_UNANSWERED) => {
+        ("Node", "AddressConflict", _) => {
             (Cause::NodeUnhealthy, "compare the nodes' addresses in `copepod get nodes -o wide`")
         }
         ("Node", _, PEERS_UNREACHABLE) => {

@@ -3,8 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use copepod_api::{
-    Key, Object, RefusalCause, Resource, Timestamp, TypedResource, kubernetes_messages, events,
+    Key, Object, RefusalCause, Resource, Timestamp, TypedResource, events,
     k8s_openapi::api::core::v1::Event,
+    kubernetes_messages,
     resource::{EVENTS, NAMESPACES, REPLICA_SETS},
 };
 use copepod_controllers::ALL;

@@ -61,7 +61,7 @@ pub fn explain_for_workload(inquiry: &mut Inquiry<'_>, workload: &Object) {
 
 fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Option<Finding> {
     let Release { spec, status, metadata } = release;
-    // The command has the stored name, because clients up to 0.4.0 print it too and know no titles.
+    // The command has the stored name, because several projects may have the same title.
     let rollback = format!("`copepod rollback {} -n {}`", spec.project, metadata.namespace);
     let running = history.live().filter(|live| live.spec.number != spec.number);
     let (cause, state, cure) = match status.phase {

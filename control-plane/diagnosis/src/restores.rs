@@ -6,7 +6,7 @@ use copepod_api::{
     json::{list_at, text_at},
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
-    standby::{StandbyStatus},
+    standby::StandbyStatus,
     volume_state::ClaimMarks,
 };
 use copepod_controllers::storage::repositories;

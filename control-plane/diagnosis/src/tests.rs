@@ -236,13 +236,6 @@ fn a_stateful_set_names_the_finalizer_that_holds_its_pod() {
 }
 
 #[test]
-fn a_node_whose_probes_are_unanswered_says_so() {
-    let silent = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "ProbesUnanswered", "message": "no answer"});
-    let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [silent]}}));
-    assert_eq!(found(vec![node]), "NodeUnhealthy: no answer");
-}
-
-#[test]
 fn the_fix_for_a_pod_of_a_lost_node_that_keeps_its_volumes_comes_first() {
     let stranded = object("pods", "Pod", "db", json!({"spec": {"nodeName": "n2", "containers": [{"name": "db"}]}}));
     let hint: String = found_by(&|_| true, vec![stranded]).into_iter().flat_map(|finding| finding.cures).collect();

@@ -66,9 +66,6 @@ impl<'a> ResolvedIngress<'a> {
         let action = &mut resolved.options.action;
         if let Some(reason) = &resolved.options.closure {
             *action = RouteAction::closed(&action.route, reason);
-        } else if settings.has_proxies() && !action.allowed_clients.is_empty() {
-            // An earlier gateway would compare the proxy's address with the list.
-            action.access.get_or_insert_default();
         }
         resolved
     }

@@ -72,7 +72,6 @@ pub fn write_warnings(view: &View, object: &Object, is_dry_run: bool, is_own_app
     own.chain(unserved).collect()
 }
 
-
 fn of_options(object: &Object, options: &IngressOptions) -> Vec<IngressWarning> {
     let Ok(ingress) = object.decoded::<Ingress>() else { return Vec::new() };
     let whose = if options.closes_host { "the hosts of this Ingress" } else { "this Ingress" };

@@ -71,7 +71,7 @@ impl GatewaySettings {
     }
 
     /// Whether the address of a client may be another than that of its connection.
-    pub(crate) fn has_proxies(&self) -> bool {
+    fn has_proxies(&self) -> bool {
         ["use-forwarded-headers", "use-proxy-protocol"].iter().any(|key| self.is_on(key) == Some(true))
     }
 

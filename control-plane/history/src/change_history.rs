@@ -137,7 +137,6 @@ impl ChangeHistory {
         })
     }
 
-
     /// Takes a transaction, before anybody can see `after`.
     pub fn record(&self, before: &View, after: &View, origin: Option<TxnOrigin>, events: &[WatchEvent]) {
         let mut queue = locked(&self.queue);

@@ -254,7 +254,6 @@ fn a_namespace_displaces_only_its_own_changes() {
     assert_eq!(undo(&past, of_both, &|_| true).err().unwrap().code(), 410, "half of it is gone");
 }
 
-
 #[test]
 fn a_crash_while_segments_are_joined_leaves_no_change_twice() {
     let mut recorded = three_changes();

@@ -3,9 +3,7 @@
 //! Clients ask for a headless Service, which is right for Kubernetes. Copepod stores it with an address, so a program
 //! that resolves the name once keeps reaching the service.
 
-use copepod_api::{
-    compose::{ALL_PORTS_ANNOTATION, ENDPOINT_MODE_ANNOTATION, PROJECT_LABEL},
-};
+use copepod_api::compose::{ALL_PORTS_ANNOTATION, ENDPOINT_MODE_ANNOTATION, PROJECT_LABEL};
 use serde_json::{Value, json};
 
 use crate::json::{self, at, find_mut, find_text, set_field};
@@ -91,7 +89,9 @@ mod tests {
         assert!(is_headless(&apply(&mut cluster, name(json!({ENDPOINT_MODE_ANNOTATION: "dnsrr"})))));
         let mut edit = fixture::request(
             "services/web",
-            RequestAction::Patch { patch: Patch::Merge(json!({"metadata": {"annotations": {ENDPOINT_MODE_ANNOTATION: null}}})) },
+            RequestAction::Patch {
+                patch: Patch::Merge(json!({"metadata": {"annotations": {ENDPOINT_MODE_ANNOTATION: null}}})),
+            },
         );
         edit.options.field_manager = "other".to_owned();
         let stored = fixture::body(&cluster.one(edit).unwrap());

@@ -6,8 +6,8 @@ use copepod_api::{
     CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec,
-        ReleasedObject, content::ReleaseContent, is_record,
+        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
+        content::ReleaseContent, is_record,
     },
     resource::JOBS,
     validation::names,

@@ -6,8 +6,7 @@ mod ownership;
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
-    WriteOptions,
+    DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User, WriteOptions,
     releases::ReleaseOrder,
     request::{DeletionPropagation, FieldValidation, TxnPurpose, refusals::combine_refusals},
     transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},

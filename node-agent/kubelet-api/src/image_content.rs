@@ -3,7 +3,6 @@
 
 use copepod_api::{
     Status,
-    compose::lifecycle::ImageMetadata,
     decode::BODY_BYTES_MAX,
     pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PiecedBlob, PushedBlob},
 };
@@ -46,12 +45,8 @@ pub async fn answer(
     }
     let manifests = images.pushed().manifests_in(&request.namespace);
     let answer = match &request.operation {
-        ImageContentOperation::Volumes { image, manifest: None, metadata } => {
-            let secrets = pull_secrets(&body)?;
-            let lookup = async {
-                images.metadata(&request.namespace, image, &secrets).await.map(|found| describe(&found, *metadata))
-            };
-            look_up(node, lookup).await?
+        ImageContentOperation::Volumes { image, manifest: None, .. } => {
+            look_up(node, images.metadata(&request.namespace, image, &pull_secrets(&body)?)).await?
         }
         ImageContentOperation::Resolve { image } => {
             look_up(node, images.resolve(&request.namespace, image, &pull_secrets(&body)?)).await?
@@ -97,11 +92,6 @@ async fn prefetch(images: &ImageManager, namespace: &str, body: &[u8], up: &Tunn
 
     let fetched = Box::pin(images.prefetch(namespace, &image, &report)).await;
     fetched.map_err(|error| Status::new(422, error.kind.reason(), error.message))
-}
-
-/// Returns the answer to `Volumes`. Servers of version 0.3.0 expect only the list of paths.
-fn describe(image: &ImageMetadata, wants_metadata: bool) -> serde_json::Value {
-    if wants_metadata { json!(image) } else { json!(image.volumes) }
 }
 
 fn refusal(node: &str, error: &ImageError) -> Status {
@@ -164,8 +154,8 @@ fn carry_out(
             }
             json!(blobs.seal(namespace, &manifest)?)
         }
-        ImageContentOperation::Volumes { manifest, metadata, .. } => {
-            describe(&blobs.metadata(namespace, &manifest.unwrap_or_default().parse()?)?, metadata)
+        ImageContentOperation::Volumes { manifest, .. } => {
+            json!(blobs.metadata(namespace, &manifest.unwrap_or_default().parse()?)?)
         }
         ImageContentOperation::Read { manifest, digest, offset } => {
             return blobs.read(namespace, &manifest.parse()?, &digest.parse()?, offset, CHUNK_BYTES);

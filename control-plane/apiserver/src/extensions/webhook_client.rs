@@ -90,8 +90,7 @@ impl WebhookClient {
         answer.and_then(|response| decode_answer(&response)).map_err(failed)
     }
 
-    /// Kubernetes cleans the path, and follows redirects. Earlier releases sent the path as it is written, so that is
-    /// tried if the webhook does not know the clean one.
+    /// Kubernetes cleans the path, and follows redirects.
     async fn call(
         &self,
         written: &HttpsAddress,
@@ -101,11 +100,9 @@ impl WebhookClient {
     ) -> Result<Response<Bytes>, String> {
         let mut address = written.clone();
         address.path = clean_path(&written.path);
-        let mut fallback = (address != *written).then(|| written.path.clone());
         for _ in 0..REQUESTS_MAX {
             let response = self.exchange(&address, pod.clone(), peer.clone(), body.clone()).await?;
-            let is_unknown = response.status().is_redirection() || response.status() == StatusCode::NOT_FOUND;
-            match redirected_path(&address, &response).or_else(|| fallback.take_if(|_| is_unknown)) {
+            match redirected_path(&address, &response) {
                 Some(path) => address.path = path,
                 None => return Ok(response),
             }

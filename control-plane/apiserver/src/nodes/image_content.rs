@@ -123,8 +123,7 @@ impl Call<'_> {
         let images = view.objects(&PUSHED_IMAGES, Some(namespace));
         pushed_images::best_keeper(namespace, images, view.objects(&NODES, None)).ok_or_else(|| {
             Status::unavailable(
-                "no node can store the image: it requires a node that is Ready, is not cordoned and runs an agent \
-                 that supports image push",
+                "no node can store the image: it requires a node that is Ready, is not cordoned and runs Copepod's agent",
             )
         })
     }
@@ -135,12 +134,7 @@ impl Call<'_> {
 
         let mut inventory = None;
         if self.query.text("inventory").is_some() {
-            match self.ask_for_value(node, ImageContentOperation::Inventory, Bytes::new()).await {
-                Ok(listed) => inventory = Some(listed),
-                // The agent is of an earlier version.
-                Err(refusal) if refusal.code() == 400 => (),
-                Err(refusal) => return Err(refusal),
-            }
+            inventory = Some(self.ask_for_value(node, ImageContentOperation::Inventory, Bytes::new()).await?);
         }
 
         let architecture = node.meta.labels.get("kubernetes.io/arch").map(|name| name.to_string());

@@ -9,7 +9,7 @@ use axum::{extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
-    Object, Status, StatusResult, User,
+    Gate, Object, Status, StatusResult, User,
     compose::lifecycle::ImageMetadata,
     pod::obstacles::PullFailureKind,
     pushed_images::{self, ImageContentOperation, PushedImage},
@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// One node may lack the image or the way to its registry, or run an earlier version.
+/// One node may lack the image or the way to its registry.
 const NODES_MAX: usize = 3;
 
 /// A lookup is a few small requests, and `apply` waits for it.
@@ -71,18 +71,15 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let lookup = PullSecretLookup { view: &view, namespace, applied: &[], is_of_compose: true };
     let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
     let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
-    let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata: true };
+    let metadata = Gate::ImpliedCapabilities.is_needed();
+    let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata };
     let mut first_failure = None;
     for (index, node) in nodes_to_ask(&view, namespace, pushed.as_ref()).into_iter().enumerate() {
         let secrets = if index == 0 || runs_namespace(&view, node, namespace) { secrets.as_slice() } else { &[] };
         let body = Bytes::from(serde_json::to_vec(secrets).map_err(Status::internal)?);
         match image_chunks::ask(&*front.tunnels, &view, namespace, node, operation.clone(), body, NODE_TIMEOUT).await {
             Ok(answer) => {
-                // Agents of version 0.3.0 send only the list of paths.
-                let metadata = match serde_json::from_slice::<Vec<String>>(&answer) {
-                    Ok(volumes) => ImageMetadata { volumes, health_check: None },
-                    Err(_) => serde_json::from_slice(&answer).map_err(Status::internal)?,
-                };
+                let metadata: ImageMetadata = serde_json::from_slice(&answer).map_err(Status::internal)?;
                 return Ok(response::value(200, &json!(metadata), Encoding::Json));
             }
             // The registry is probably as slow for the next node.

@@ -1,17 +1,14 @@
 //! Bearer tokens: issued, used, reviewed, and invalid once an object that they are bound to is gone.
 
-use copepod_api::{Timestamp};
+use copepod_api::Timestamp;
 use copepod_identity::{AccountKeys, Jwt, KeyRotation};
-use copepod_store::ClusterStore;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::{
     MAPS, PODS,
     client::{As, Http, TestApiServer, TestResponse},
-    cluster,
-    memory::MemoryDoor,
-    pod,
+    cluster, pod,
 };
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
@@ -266,7 +263,7 @@ async fn the_default_token_of_a_pod_lasts_a_year_but_no_longer_than_the_pod() {
 #[tokio::test]
 #[ignore = "needs openssl"]
 async fn another_issuer_and_an_rsa_key_are_published_and_earlier_tokens_stay_good() {
-    let (server, admin, http) = world().await;
+    let (_server, admin, http) = world().await;
     let path = format!("{SECRETS}/{}", AccountKeys::SECRET);
     let rsa = std::process::Command::new("openssl").args(["genrsa", "2048"]).output().unwrap().stdout;
     let change = async |issuer: Option<&str>| {

@@ -160,7 +160,7 @@ async fn a_path_is_cleaned_and_redirects_are_followed_within_the_webhook() {
     let origin = client["url"].as_str().unwrap().trim_end_matches("/hook").to_owned();
     for (path, expected) in [
         ("//a/./b/../hook/", "denied the request: /a/hook?timeout=5s"),
-        ("/needs-slash/", "denied the request: /needs-slash/?timeout=5s"),
+        ("/needs-slash/", "status code 404"),
         ("/moved", "denied the request: /hook"),
         ("/circle", "too many redirects"),
         ("/other-port", "status code 307"),

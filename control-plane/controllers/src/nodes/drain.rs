@@ -16,7 +16,6 @@
 
 mod active;
 mod assessment;
-mod earlier_clients;
 pub mod jobs;
 mod outcome;
 mod steps;
@@ -82,7 +81,7 @@ fn all_drains() -> Key {
 fn all(view: &View) -> Vec<Key> {
     let with_drain = view.objects(&NODES, None).filter(|node| has_annotations(node));
     let marked_pods = view.objects(&PODS, None).filter(|pod| pod_moves::is_marked(pod));
-    let with_marks = marked_pods.flat_map(|pod| pod_moves::node_of(view, pod).into_iter().chain([pod]));
+    let with_marks = marked_pods.filter_map(|pod| pod_moves::node_of(view, pod));
 
     let keys: BTreeSet<Key> = with_drain.chain(with_marks).map(|node| node.key.clone()).collect();
     keys.into_iter().chain([all_drains()]).collect()
@@ -104,16 +103,12 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
             keys.push(key.clone());
         }
     } else if key.resource == PODS && pod_moves::is_marked(&event.object) {
-        keys.push(key.clone());
         keys.extend(pod_moves::node_of(view, &event.object).map(|node| node.key.clone()));
     }
     keys
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
-    if key.resource == PODS {
-        return view.object(key).map_or_else(Plan::nothing, |pod| earlier_clients::reconcile(view, pod, now));
-    }
     if *key != all_drains() {
         return view.object(key).map_or_else(Plan::nothing, |node| reconcile_node(view, node));
     }

@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_pulled_image_is_kept_only_on_nodes_that_could_run_it() {
-        let mut world = ControllerFixture::read("node old");
+        let mut world = ControllerFixture::read("node kubelet");
         for name in ["a", "b"] {
             add_node(&mut world, name);
             world.edit(&format!("nodes {name}"), |node| {
@@ -189,7 +189,7 @@ mod tests {
         add_node(&mut world, "a");
         let image = json!({"spec": {"manifest": "+"}, "status": {"nodes": [{"name": "a", "manifest": "+"}]}});
         world.create("copepod.io", "pushedimages", "PushedImage", "default", "web", image);
-        assert_eq!(round(&mut world), ("a+".into(), 1), "an agent of an earlier version keeps nothing");
+        assert_eq!(round(&mut world), ("a+".into(), 1), "a kubelet keeps nothing");
         add_node(&mut world, "b");
         assert_eq!(round(&mut world), ("a+ b".into(), 1));
         let woken =

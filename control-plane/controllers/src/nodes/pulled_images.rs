@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions,
-    pulled_images,
+    CollectMap, Key, Object, Plan, Request, RequestAction, RequestTarget, Timestamp, User, WriteOptions, pulled_images,
     pushed_images::{PIN_OF, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release, ReleaseHistory},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, STATEFUL_SETS},

@@ -57,10 +57,6 @@ const USER: &str = "system:controller:ingress-controller";
 /// So long another controller has to give an Ingress an address before it counts as gone.
 const OTHERS_GRACE_SECONDS: i64 = 120;
 
-/// Agents up to version 0.2.0 do not confirm that their gateway has started. While one of them is listed, a new Ingress gets its
-/// addresses this many seconds after the whole second of its creation.
-const FIRST_ADDRESS_SECONDS: i64 = 2;
-
 fn all(view: &View) -> Vec<Key> {
     view.keys(&resource::INGRESSES)
 }
@@ -229,8 +225,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.requeue_at(after(now, gateways::RECHECK));
     }
     let stands: Vec<&str> = listed.iter().filter_map(|ingress| ingress.ip.as_deref()).collect();
-    let addresses =
-        if is_unreachable { Vec::new() } else { confirmed_addresses(&mut plan, view, &ingress, &stands, now) };
+    let addresses = if is_unreachable { Vec::new() } else { confirmed_addresses(&mut plan, view, &ingress, &stands) };
     if stands != addresses {
         let address = |ip: &String| IngressLoadBalancerIngress { ip: Some(ip.clone()), ..Default::default() };
         let ingresses: Vec<IngressLoadBalancerIngress> = addresses.iter().map(address).collect();
@@ -245,13 +240,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 }
 
 /// Clients send requests as soon as they see an address, so the first one waits until gateways listen and have the routes.
-fn confirmed_addresses(
-    plan: &mut Plan,
-    view: &View,
-    ingress: &TypedObject<Ingress>,
-    listed: &[&str],
-    now: Timestamp,
-) -> Vec<String> {
+fn confirmed_addresses(plan: &mut Plan, view: &View, ingress: &TypedObject<Ingress>, listed: &[&str]) -> Vec<String> {
     let nodes = node_addresses::candidates(view, None);
     let ports = needed_ports(ingress);
     let survey = PortSurvey { service: None, ports: &ports, needs_all: true };
@@ -268,17 +257,13 @@ fn confirmed_addresses(
     if !listed.is_empty() || addresses.is_empty() {
         return addresses;
     }
-    let n_confirming = nodes.iter().filter(|node| node.meta.annotations.contains_key(PORTS_ANNOTATION)).count();
+    let has_reports = nodes.iter().any(|node| node.meta.annotations.contains_key(PORTS_ANNOTATION));
     let applied = view.object(&AppliedRoutes::key()).and_then(|lease| AppliedRoutes::revision(lease));
-    if n_confirming > 0 && applied < Some(ingress.object().revision) {
+    if has_reports && applied < Some(ingress.object().revision) {
         plan.because("waiting for all nodes to confirm that they have its routes");
         return Vec::new();
     }
-    let due = ingress.meta().creation_timestamp.map(|created| after(created, FIRST_ADDRESS_SECONDS));
-    // A leader whose clock is behind that of its predecessor does not wait for the difference.
-    let due = due.filter(|due| n_confirming < nodes.len() && now < *due && *due <= after(now, FIRST_ADDRESS_SECONDS));
-    plan.requeue_at(due);
-    if due.is_some() { Vec::new() } else { addresses }
+    addresses
 }
 
 fn pool_addresses(view: &View, service: &Key) -> Vec<String> {
@@ -371,7 +356,6 @@ mod tests {
         world.create("networking.k8s.io", "ingressclasses", "IngressClass", "", "copepod", spec);
         let ingress = json!({"spec": {"ingressClassName": class}});
         world.create("networking.k8s.io", "ingresses", "Ingress", "default", "web", ingress);
-        world.now = super::after(world.now, super::FIRST_ADDRESS_SECONDS);
         world
     }
 
@@ -398,15 +382,6 @@ mod tests {
         let status = look(&mut world);
         assert!(status.starts_with("status") && !status.contains("192.0.2.1"), "{status}");
         assert!(warnings(&mut world).contains("event PortConflict: port 80/TCP of node n1 is in use by nginx"));
-    }
-
-    #[test]
-    fn a_new_ingress_waits_a_moment_for_agents_that_confirm_nothing() {
-        let mut world = world("copepod");
-        world.now = super::after(world.now, -1);
-        assert_eq!(look(&mut world), "look again in 1s");
-        world.now = super::after(world.now, 1);
-        assert!(look(&mut world).contains("192.0.2.1"));
     }
 
     #[test]

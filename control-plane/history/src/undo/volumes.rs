@@ -49,11 +49,9 @@ fn kept_volume<'a>(past: &PastReader, claim: &'a Value) -> Option<&'a str> {
     claim["spec"]["volumeName"].as_str().filter(|_| class.provisioner == LOCAL_PROVISIONER)
 }
 
-
 /// Has `claim` ask for the files of the one that was deleted.
 pub(super) fn ask_for_previous_files(past: &PastReader, deleted: &Value, claim: &mut Value) {
-    if let Some(volume) = kept_volume(past, deleted)
-    {
+    if let Some(volume) = kept_volume(past, deleted) {
         ClaimEdit::new().adopts(Some(volume)).apply(claim);
     }
 }

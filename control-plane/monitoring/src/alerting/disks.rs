@@ -220,7 +220,7 @@ impl DiskWatch {
 
         let was_short = lock(&self.short).contains(&source);
         let is_short = symptoms::is_short(&lock(&self.records), &source, &reading, was_short, Timestamp::now());
-        if is_short && reading.lists_directories_on_request {
+        if is_short && matches!(source, DiskSource::Node(_)) {
             let n_attempts = if was_short { 1 } else { FIRST_SCAN_ATTEMPTS };
             reading = self.ask_for_consumers(&source, n_attempts).await.unwrap_or(reading);
         }
@@ -276,11 +276,7 @@ impl DiskWatch {
             return None;
         }
 
-        let text = match get_from_node(&*self.tunnels, node, page).await {
-            Ok(text) => text,
-            // Agents up to version 0.3.0 have the size and the free space only among all their metrics.
-            Err(_) => get_from_node(&*self.tunnels, node, "/metrics").await.ok()?,
-        };
+        let text = get_from_node(&*self.tunnels, node, page).await.ok()?;
         Some(MachineReading::of_node(&String::from_utf8_lossy(&text)))
     }
 

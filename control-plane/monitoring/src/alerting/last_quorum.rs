@@ -20,7 +20,6 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 /// The file has one of the two formats and the seconds since 1970.
 const FILE: &str = "last-quorum";
 const EXACT_FORMAT: &str = "1";
-/// Version 0.3.0 ignores a file of this format.
 const LOWER_BOUND_FORMAT: &str = "2";
 
 const DATA_ROOT: &str = "/var/lib/copepod";
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_leaves_the_exact_time_in_the_format_of_earlier_versions() {
+    fn a_stop_leaves_the_exact_time_in_the_data_directory() {
         let root = tempfile::tempdir().unwrap();
         let files = running_server(root.path());
 
@@ -206,14 +205,6 @@ mod tests {
 
         assert_eq!(fs::read_to_string(&files.durable).unwrap(), format!("1 {:20}\n", 20));
         assert!(!files.volatile.exists());
-    }
-
-    #[test]
-    fn the_time_that_an_earlier_version_wrote_after_a_rollback_counts() {
-        let root = tempfile::tempdir().unwrap();
-        let files = running_server(root.path());
-        fs::write(&files.durable, format!("1 {:20}\n", 90)).unwrap();
-        assert_eq!(files.read(), time(90));
     }
 
     #[test]

@@ -104,7 +104,7 @@ impl ServerObservations {
         observation
     }
 
-    /// Returns `None` if the server does not respond, or runs version 0.3.0 or earlier.
+    /// Returns `None` if the server does not respond.
     async fn fetch(&self, server: &RaftMember) -> Option<Observation> {
         if server.name == self.name {
             return Some(self.current());

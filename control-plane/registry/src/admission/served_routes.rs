@@ -8,7 +8,7 @@ use copepod_api::{
 use copepod_gateways::{
     claim_order::CLAIM_ORDER,
     claims::{order_after, refusals},
-    ingress_reports::{write_warnings},
+    ingress_reports::write_warnings,
     listeners::KnownListeners,
     objects::{GATEWAYS, LISTENER_SETS, route_kind},
     shared_limits,

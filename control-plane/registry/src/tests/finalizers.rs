@@ -1,6 +1,6 @@
 //! The cluster's own finalizers hold, although `kubectl replace` overwrites the list.
 
-use copepod_api::{DeleteOptions};
+use copepod_api::DeleteOptions;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, service};
@@ -18,14 +18,14 @@ fn definition() -> Value {
 
 #[test]
 fn a_crd_gets_its_finalizer_when_it_is_deleted() {
-        let mut world = Fixture::new();
-        world.create("customresourcedefinitions", definition()).unwrap();
-        assert_eq!(world.update(DEFINITION, definition()).unwrap()["metadata"]["finalizers"], Value::Null);
-        let deleted = world.delete(DEFINITION, DeleteOptions::default()).unwrap();
-        assert_eq!(deleted["metadata"]["finalizers"], json!([CLEANUP]));
-        assert!(deleted["status"]["conditions"].as_array().unwrap().iter().any(|it| it["type"] == "Terminating"));
-        world.merge(DEFINITION, json!({"metadata": {"finalizers": null}})).unwrap();
-        assert_eq!(world.get(DEFINITION), None);
+    let mut world = Fixture::new();
+    world.create("customresourcedefinitions", definition()).unwrap();
+    assert_eq!(world.update(DEFINITION, definition()).unwrap()["metadata"]["finalizers"], Value::Null);
+    let deleted = world.delete(DEFINITION, DeleteOptions::default()).unwrap();
+    assert_eq!(deleted["metadata"]["finalizers"], json!([CLEANUP]));
+    assert!(deleted["status"]["conditions"].as_array().unwrap().iter().any(|it| it["type"] == "Terminating"));
+    world.merge(DEFINITION, json!({"metadata": {"finalizers": null}})).unwrap();
+    assert_eq!(world.get(DEFINITION), None);
 }
 
 #[test]

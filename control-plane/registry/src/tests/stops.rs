@@ -1,8 +1,6 @@
 //! Stopped workloads, and the ordered deletion of a Compose project.
 
-use copepod_api::{
-    DeleteOptions, Patch, RequestAction, compose::PROJECT_LABEL, request::TxnPurpose, stops,
-};
+use copepod_api::{DeleteOptions, Patch, RequestAction, compose::PROJECT_LABEL, request::TxnPurpose, stops};
 use serde_json::json;
 
 use super::fixture::{self, Fixture};

@@ -105,7 +105,7 @@ impl NodeTable {
         let spec = node.spec.clone().unwrap_or_default();
         let status = node.status.as_ref();
         let mut taints = taints(object.node_facts().health, spec.taints.unwrap_or_default());
-        let pressure_taints = super::pressure::take_pressure_taints(&node, &mut taints);
+        let pressure_taints = super::pressure::take_pressure_taints(&mut taints);
         let cordoned = spec.unschedulable == Some(true) || object.meta.is_terminating();
         let drained = copepod_api::drain::is_requested(&object.meta);
         let capacity = status

@@ -2,7 +2,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use copepod_api::{pod::obstacles::PullFailureKind};
+use copepod_api::pod::obstacles::PullFailureKind;
 use http::{Method, StatusCode, header};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use copepod_api::{
-    RefusalCause, Status, pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
+    RefusalCause, Status,
+    pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
 };
 use copepod_oci::StoredImage;
 use http::Method;

@@ -67,8 +67,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         if let Some(secret) = untried_login(view, pod) {
             replace(&mut plan, pod, format!("the Secret {secret} has a registry login that the pod has not tried"));
         }
-    } else if let Some(requested) = requested_gpu(pod)
-    {
+    } else if let Some(requested) = requested_gpu(pod) {
         let offered = gpu_resource(view.objects(&NODES, None).map(|node| &**node));
         if offered == requested {
             plan.requeue_at(Some(time::after(now, PLUGIN_RECHECK_SECONDS)));

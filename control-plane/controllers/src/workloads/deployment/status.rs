@@ -26,13 +26,7 @@ const PAUSED: &str = "DeploymentPaused";
 /// The API's value for "no deadline".
 const NO_DEADLINE: i32 = i32::MAX;
 
-pub fn write(
-    plan: &mut Plan,
-    user: &User,
-    rollout: &DeploymentRollout<'_>,
-    hold: &RolloutHold,
-    now: Timestamp,
-) {
+pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, hold: &RolloutHold, now: Timestamp) {
     let known = rollout.deployment.status.clone().unwrap_or_default();
     let mut status = count(rollout, &known);
     let mut conditions = Conditions { list: known.conditions.clone().unwrap_or_default(), now };

@@ -19,7 +19,7 @@ pub fn starts_first(view: &View, pod: &Object) -> bool {
 }
 
 /// Whether a drain or rebalancing has marked the pod, and will evict it within its disruption budget. The set deletes
-/// other marked pods itself, among them those that `drain --surge` of a client before 0.4.0 has marked.
+/// other marked pods itself.
 pub fn is_evicted_by_move(view: &View, pod: &Object) -> bool {
     pod_moves::is_rebalancing(pod)
         || pod_moves::is_marked(pod)

@@ -3,19 +3,11 @@
 use std::collections::BTreeMap;
 
 use copepod_api::exposition::samples;
-use copepod_base::disk::{DiskFloor, DiskMarks, DiskPolicy};
-
-/// By default, agents up to version 0.3.0 evict pods when less than this is free, in hundredths of a percent.
-const OLD_AGENT_FLOOR_SHARE: u32 = 1500;
-
-/// Their alert fires when less than one part of this many is free. Like their floor, that is not bounded in bytes.
-const OLD_AGENT_WARN_DIVISOR: u64 = 5;
+use copepod_base::disk::DiskMarks;
 
 #[derive(Clone, Debug, Default)]
 pub struct MachineReading {
     pub disks: Vec<MeasuredDisk>,
-    /// Whether another page of the agent lists what uses the disks.
-    pub lists_directories_on_request: bool,
     /// Whether all of the agent's directories are listed with recent sizes.
     pub has_all_directories: bool,
     /// Whether the machine has failed to answer since.
@@ -58,7 +50,6 @@ impl MachineReading {
 
         MachineReading {
             disks: disks.collect(),
-            lists_directories_on_request: samples(page, "copepod_node_filesystem_info").next().is_some(),
             has_all_directories: is_outdated == Some(false),
             ..MachineReading::default()
         }
@@ -79,11 +70,10 @@ impl MeasuredDisk {
         let of_disk = |name: &'static str| samples(page, name).filter(|(labels, _)| label(labels, "path") == path);
         let bytes = |name| of_disk(name).next().map(|(_, value)| value as u64);
 
-        let old_marks = marks_of_old_agent(capacity);
         let marks = DiskMarks {
-            warn: bytes("copepod_node_filesystem_warn_bytes").unwrap_or(old_marks.warn),
-            refuse: bytes("copepod_node_filesystem_refuse_bytes").unwrap_or(old_marks.refuse),
-            floor: bytes("copepod_node_filesystem_floor_bytes").unwrap_or(old_marks.floor),
+            warn: bytes("copepod_node_filesystem_warn_bytes")?,
+            refuse: bytes("copepod_node_filesystem_refuse_bytes")?,
+            floor: bytes("copepod_node_filesystem_floor_bytes")?,
             ..DiskMarks::default()
         };
         let directories = of_disk("copepod_node_directory_bytes").map(|(labels, value)| MeasuredDirectory {
@@ -110,12 +100,4 @@ impl MeasuredDisk {
 
 fn label(labels: &BTreeMap<String, String>, name: &str) -> String {
     labels.get(name).cloned().unwrap_or_default()
-}
-
-/// Returns marks that warn before an agent that reports none evicts its pods, and are critical once it does.
-fn marks_of_old_agent(capacity: u64) -> DiskMarks {
-    let bytes = DiskFloor { share: OLD_AGENT_FLOOR_SHARE, ..DiskFloor::default() };
-    let evicting = DiskPolicy { bytes, ..DiskPolicy::default() }.marks(capacity);
-
-    DiskMarks { warn: capacity / OLD_AGENT_WARN_DIVISOR, refuse: evicting.floor, ..evicting }
 }

@@ -81,7 +81,7 @@ impl ServerDisk {
         Router::new().route(PATH, post(report)).route_layer(authorize).with_state(self)
     }
 
-    /// Returns `None` if the server does not answer, as those up to version 0.3.0 never do.
+    /// Returns `None` if the server does not answer.
     pub(super) async fn ask(&self, server: &RaftMember) -> Option<MachineReading> {
         if server.name == self.name {
             return self.measure().await.map(MachineReading::from);

@@ -30,21 +30,16 @@ fn cluster() -> View {
     View::restore(Revision(1), Timestamp::UNIX_EPOCH, objects)
 }
 
-fn old_page(size: u64, free: u64) -> String {
-    format!(
-        "copepod_node_filesystem_size_bytes{{path=\"/a\"}} {}\ncopepod_node_filesystem_avail_bytes{{path=\"/a\"}} {}\n",
-        size * GIB,
-        free * GIB
-    )
-}
-
 /// All sizes are in GiB. Each directory is its labels and its size.
 fn page(size: u64, free: u64, policy: DiskPolicy, directories: &[(&str, f64)]) -> String {
     let marks = policy.marks(size * GIB);
-    let mut page = old_page(size, free);
-    page += "copepod_node_filesystem_info{path=\"/a\",id=\"7\"} 1\ncopepod_node_directories_outdated 0\n";
+    let mut page =
+        "copepod_node_filesystem_info{path=\"/a\",id=\"7\"} 1\ncopepod_node_directories_outdated 0\n".to_owned();
 
-    for (name, bytes) in [("warn", marks.warn), ("refuse", marks.refuse), ("floor", marks.floor)] {
+    let space = [("size", size * GIB), ("avail", free * GIB)];
+    for (name, bytes) in
+        space.into_iter().chain([("warn", marks.warn), ("refuse", marks.refuse), ("floor", marks.floor)])
+    {
         page += &format!("copepod_node_filesystem_{name}_bytes{{path=\"/a\"}} {bytes}\n");
     }
     for (labels, size) in directories {
@@ -100,12 +95,6 @@ fn the_marks_of_the_node_decide() {
         (page(1000, 3, default, &[]), Some(Critical)),
         (page(100, 45, strict, &[]), Some(Warning)),
         (page(100, 31, strict, &[]), Some(Critical)),
-        // An agent of version 0.3.0 evicts its pods at 15 %, on a disk of any size.
-        (old_page(100, 20), None),
-        (old_page(100, 19), Some(Warning)),
-        (old_page(1000, 200), None),
-        (old_page(1000, 199), Some(Warning)),
-        (old_page(1000, 149), Some(Critical)),
     ];
 
     for (page, severity) in cases {
@@ -208,7 +197,6 @@ fn what_is_not_measured_is_unknown_and_what_is_not_readable_has_no_name() {
 
     let mut records = records_of(&page(100, 40, DiskPolicy::default(), &[(VOLUME, f64::NAN)]));
     assert_eq!(listed(&records), ["PVC orders in shop: None", "other files: None"]);
-    assert_eq!(listed(&records_of(&old_page(100, 40))), ["other files: None"]);
 
     records.mark_silent(&DiskSource::Node("n1".to_owned()));
     assert!(listed(&records).is_empty());

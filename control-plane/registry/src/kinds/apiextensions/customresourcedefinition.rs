@@ -18,7 +18,7 @@ use crate::{
     validation::{
         cel_rules,
         field_checks::{self, LocatedValue, each_with_path, immutable, report_invalid},
-        object_meta, webhook_client_config,
+        webhook_client_config,
     },
     write_txn::WriteTxn,
 };
