@@ -91,16 +91,12 @@ fn project(version: u32, database: u32) -> Vec<Request> {
     ]
 }
 
-fn cluster() -> Cluster {
-    cluster_at(ClusterLevel::THREE)
-}
-
 /// Ada may do anything in the namespace.
-fn cluster_at(level: ClusterLevel) -> Cluster {
+fn cluster() -> Cluster {
     let mut cluster = Cluster::new(1);
     let system = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ClusterLevel::NAMESPACE}});
     cluster.create::<Namespace>("", system);
-    cluster.submit(&[level.create()]);
+    cluster.submit(&[ClusterLevel::NEWEST.create()]);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     for (plural, kind) in [("releases", "Release"), ("pushedimages", "PushedImage")] {
         let subresources = if kind == "Release" { json!({}) } else { json!({"status": {}}) };
@@ -476,7 +472,7 @@ fn the_newest_release_has_the_verdicts_the_live_release_and_the_target_of_a_roll
     assert!(cluster.history().all().iter().all(|release| release.status.workloads.is_none()));
 }
 
-/// Runs a test on a project that is applied as releases, and on one that an older client applies without them.
+/// Runs a test on a project that is applied as releases, and on one that is applied without them.
 fn with_and_without_releases(test: impl Fn(&mut Cluster, &dyn Fn(&mut Cluster, Vec<Request>))) {
     test(&mut cluster(), &|cluster, requests| assert!(cluster.release(requests).unwrap()));
     test(&mut cluster(), &|cluster, requests| {

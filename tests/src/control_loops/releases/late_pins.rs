@@ -53,7 +53,7 @@ pub(super) fn edit_template(cluster: &mut Cluster, template: &Value) {
 
 #[test]
 fn a_bare_tag_is_pinned_to_what_runs_and_a_rollback_returns_to_that() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     release(&mut cluster, None);
     let first = only_pod(&cluster).key.clone();
     report_digest(&mut cluster, '1');
@@ -87,7 +87,7 @@ fn store_images(cluster: &mut Cluster, versions: &str) {
 #[test]
 fn a_rollback_uses_the_current_image_only_if_the_observed_one_is_gone() {
     for (stored, is_in_registry, expected) in [("12", false, '1'), ("2", true, '1'), ("2", false, '2')] {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         release(&mut cluster, None);
         report_digest(&mut cluster, '1');
         release(&mut cluster, Some('2'));
@@ -106,7 +106,7 @@ fn a_rollback_uses_the_current_image_only_if_the_observed_one_is_gone() {
 #[test]
 fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
     for (stored, expected) in [("12", pin('1')), ("2", "shop".to_owned())] {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         release(&mut cluster, None);
         store_images(&mut cluster, stored);
 
@@ -123,7 +123,7 @@ fn a_container_that_has_ended_pins_no_image_that_was_replaced() {
 
 #[test]
 fn kubectl_restarts_with_the_tag_and_sets_images_without_pins() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     release(&mut cluster, Some('1'));
 
     for (version, time) in [('2', "2030-01-01T00:00:00Z"), ('3', "2030-01-02T00:00:00+02:00")] {
@@ -158,7 +158,7 @@ fn constraints(resource: &str, operations: &[&str]) -> Value {
 }
 
 fn cluster_that_requires(constraints: &Value, expression: &str) -> Cluster {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     let validation = json!({"expression": expression, "message": "bad image"});
     let policy = json!({"matchConstraints": constraints, "validations": [validation]});
     let binding = json!({"policyName": "images", "validationActions": ["Deny"]});
@@ -197,7 +197,7 @@ fn a_mutating_policy_sees_the_tag_and_a_mirror_keeps_the_pin() {
     let mirrored = ("'mirror.test/' + object.spec.containers[0].image", format!("mirror.test/{}", pin('1')));
 
     for (value, expected) in [replaced, mirrored] {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         let expression = format!("[JSONPatch{{op: 'replace', path: '/spec/containers/0/image', value: {value}}}]");
         let policy = json!({
             "matchConstraints": constraints("pods", &["CREATE"]), "reinvocationPolicy": "Never",
@@ -238,15 +238,4 @@ fn a_policy_sees_only_the_pin_of_a_pushed_image() {
 
     let pushed = copepod_api::pushed_images::pinned("shop", &digest('1')).unwrap();
     assert_eq!(cluster.refusal(deployment("db", &pushed, "")), "");
-}
-
-#[test]
-fn nothing_is_pinned_below_level_4() {
-    let mut cluster = cluster_at(ClusterLevel::THREE);
-    release(&mut cluster, Some('1'));
-    report_digest(&mut cluster, '1');
-    cluster.delete_pods();
-
-    assert_eq!(image(&cluster), "shop");
-    assert_eq!(cluster.view.count(&PUSHED_IMAGES), 0);
 }

@@ -1,17 +1,17 @@
 //! Releases of single files after `rollout restart` has moved a pin.
 
-use copepod_api::{ClusterLevel, pulled_images, releases::ReleaseOrder};
+use copepod_api::{pulled_images, releases::ReleaseOrder};
 use copepod_releases::ReleaseDraft;
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use serde_json::json;
 
-use super::{apply, cluster_at, deployment};
+use super::{apply, cluster, deployment};
 
 #[test]
 fn a_release_of_one_file_records_the_digests_that_the_other_workloads_run() {
     let [old, new] =
         ["1", "2"].map(|digit| pulled_images::pinned("db:latest", &format!("sha256:{}", digit.repeat(64))).unwrap());
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(vec![deployment("db", &old, "")]).unwrap();
 
     let pod = json!({"containers": [{"name": "c", "image": new}]});

@@ -16,7 +16,7 @@ use super::*;
 
 /// Returns a cluster whose nodes can download images in advance.
 fn prepared() -> Cluster {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PROVISIONER,
         "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},

@@ -60,7 +60,7 @@ fn files(data: &Value) -> Vec<Request> {
 }
 
 fn released() -> Cluster {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     applying(&mut cluster, files(&json!({"a": "1", "b": "1"})));
     cluster
 }
@@ -110,7 +110,7 @@ fn an_apply_of_only_the_configuration_and_its_rollback_restart_pods() {
 
 #[test]
 fn a_manually_added_key_restarts_pods_only_when_a_rollback_removes_it() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     let variable =
         json!({"name": "C", "valueFrom": {"configMapKeyRef": {"name": "app", "key": "c", "optional": true}}});
     applying(
@@ -148,7 +148,7 @@ fn variables(keys: &[&str]) -> Value {
 #[test]
 fn no_pod_restarts_while_its_template_requires_a_missing_key() {
     for annotation in [None, Some("true")] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster();
         for (data, keys, expected) in [
             (json!({"a": "1", "b": "1"}), ["a", "b"], "web"),
             (json!({"renamed": "1", "b": "1"}), ["a", "b"], ""),
@@ -164,7 +164,7 @@ fn no_pod_restarts_while_its_template_requires_a_missing_key() {
 #[test]
 fn a_manually_added_variable_also_requires_its_key() {
     let version = |data: Value| vec![config_map(&data), reader::<Deployment>("web", None, variables(&["a"]))];
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     applying(&mut cluster, version(json!({"a": "1", "b": "1"})));
 
     let patch = Patch::Json(json!([
@@ -180,7 +180,7 @@ fn a_manually_added_variable_also_requires_its_key() {
 
 #[test]
 fn the_annotation_counts_as_the_same_apply_leaves_it() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     for (value, annotation, expected) in [("1", None, "web"), ("2", Some("false"), ""), ("3", None, "web")] {
         let requests = vec![config_map(&json!({"a": value})), reader::<Deployment>("web", annotation, env_from())];
         assert_eq!(applying(&mut cluster, requests), expected, "{value}");
@@ -190,7 +190,7 @@ fn the_annotation_counts_as_the_same_apply_leaves_it() {
 #[test]
 fn a_release_of_only_the_configuration_waits_for_the_restarted_pods() {
     for annotation in [None, Some("true")] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster();
         applying(
             &mut cluster,
             vec![config_map(&json!({"a": "1"})), reader::<Deployment>("web", annotation, env_from())],
@@ -226,7 +226,7 @@ fn roll_back_project(cluster: &mut Cluster, project: &str) {
 
 /// Returns a cluster in which the project `shop` reads the objects of the projects `settings` and `password`.
 fn applied_file_by_file() -> Cluster {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     apply_as_project(&mut cluster, "settings", config_map(&json!({"a": "1", "b": "1"})));
     apply_as_project(&mut cluster, "password", secret("1"));
     applying(&mut cluster, files(&Value::Null).split_off(2));
@@ -250,7 +250,7 @@ fn configuration_from_its_own_file_restarts_the_workloads_of_other_projects() {
 
 #[test]
 fn a_workload_of_another_project_that_follows_its_configuration_changes_in_the_transaction_and_only_once() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     apply_as_project(&mut cluster, "settings", config_map(&json!({"a": "1"})));
     applying(&mut cluster, vec![reader::<Deployment>("follows", Some("true"), env_from())]);
     let changed = config_map(&json!({"a": "2"}));

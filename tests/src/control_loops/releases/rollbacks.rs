@@ -94,7 +94,7 @@ fn project_with_host_names(version: u32) -> Vec<Request> {
 #[test]
 fn a_rollback_to_an_old_template_keeps_the_host_name_of_a_single_writer() {
     for exit_code in [0, 3] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster();
         cluster.release(project_with_host_names(1)).unwrap();
         cluster.migration_exits(0);
 
@@ -354,7 +354,7 @@ fn site_with_secret_and_service() -> Cluster {
     let secret = apply::<Secret>("db", json!({"stringData": {"key": "1"}}));
     let service = apply::<Service>("web", json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}));
 
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(site(1, &[secret, service])).unwrap();
     cluster.release(site(2, &[])).unwrap();
     cluster
@@ -382,7 +382,7 @@ fn a_rollback_after_an_edit_of_configuration_or_a_service_goes_back_one_release(
 
 #[test]
 fn a_rollback_after_the_deletion_of_a_leftover_goes_back_one_release() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(site(1, &[worker(None)])).unwrap();
     cluster.release(site(2, &[])).unwrap();
     cluster.submit(&[Request::delete::<Deployment>(&ada(), "default", "worker", Default::default())]);
@@ -394,7 +394,7 @@ fn a_rollback_after_the_deletion_of_a_leftover_goes_back_one_release() {
 
 #[test]
 fn an_unrelated_crash_neither_fails_a_single_file_nor_prevents_the_next_automatic_rollback() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(site(1, &[worker(None)])).unwrap();
     cluster.wait(700);
 
@@ -417,7 +417,7 @@ fn an_unrelated_crash_neither_fails_a_single_file_nor_prevents_the_next_automati
 #[test]
 fn a_single_file_waits_for_the_workloads_of_the_apply_that_it_supersedes() {
     let stuck = edited(worker(None), |it| it["spec"]["template"]["spec"]["nodeSelector"] = json!({"no": "node"}));
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(site(1, &[])).unwrap();
     cluster.release_file(stuck);
     cluster.release_file(deployment("web", "shop:2", ""));
@@ -428,7 +428,7 @@ fn a_single_file_waits_for_the_workloads_of_the_apply_that_it_supersedes() {
 
 #[test]
 fn an_unrelated_file_does_not_make_a_failed_release_a_rollback_target() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(site(1, &[])).unwrap();
     cluster.web_keeps_exiting(1);
     assert_eq!(cluster.phases(), [ReleasePhase::Failed]);

@@ -1,7 +1,7 @@
 //! Applies of single files: when they wait for a migration, when they need no release, and how their project is shown.
 
 use copepod_api::{
-    ClusterLevel, Patch, Request, RequestAction, StatusResult,
+    Patch, Request, RequestAction, StatusResult,
     projects::{APPLIED_BY, ApplySetName},
     releases::{APPLY_SET, NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
 };
@@ -9,11 +9,11 @@ use copepod_releases::ReleaseDraft;
 use k8s_openapi::api::{apps::v1::Deployment, batch::v1::Job, core::v1::ConfigMap};
 use serde_json::{Value, json};
 
-use super::{Cluster, ada, apply, cluster_at, deployment, project};
+use super::{Cluster, ada, apply, cluster, deployment, project};
 
 #[test]
 fn a_file_waits_only_if_the_migrating_release_would_overwrite_it() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(project(1, 1)).unwrap();
     cluster.migration_exits(0);
     cluster.release(project(2, 1)).unwrap();
@@ -31,7 +31,7 @@ fn a_file_waits_only_if_the_migrating_release_would_overwrite_it() {
 
 #[test]
 fn an_unchanged_object_in_other_words_does_not_use_up_the_rollback() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(vec![database("db:1", "0.1")]).unwrap();
     cluster.release(vec![database("db:2", "0.1")]).unwrap();
 
@@ -48,7 +48,7 @@ fn an_unchanged_object_in_other_words_does_not_use_up_the_rollback() {
 
 #[test]
 fn a_file_that_confirms_a_manual_edit_is_recorded() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(vec![apply::<ConfigMap>("settings", json!({"data": {"v": "1"}}))]).unwrap();
 
     let edit = json!({"data": {"v": "2"}});
@@ -58,7 +58,7 @@ fn a_file_that_confirms_a_manual_edit_is_recorded() {
 
 #[test]
 fn an_unnamed_project_is_shown_by_its_first_workload() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     assert!(apply_files(&mut cluster, "app-1a2b3c", vec![apply::<ConfigMap>("settings", json!({}))]));
     assert_eq!(shown_name(&cluster, "app-1a2b3c"), "configmap/settings");
 
@@ -78,7 +78,7 @@ fn an_unnamed_project_is_shown_by_its_first_workload() {
 
 #[test]
 fn a_title_is_not_the_name_of_another_project() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     cluster.release(vec![database("db:1", "0.1")]).unwrap();
     apply_files(&mut cluster, "a-1a2b3c", vec![plain_deployment("shop")]);
     apply_files(&mut cluster, "b-1a2b3c", vec![plain_deployment("seed")]);
@@ -91,7 +91,7 @@ fn a_title_is_not_the_name_of_another_project() {
 #[test]
 fn a_directory_gets_a_title_only_if_its_name_needs_a_hash() {
     for (set, expected) in [("blog/k8s", "blog-k8s"), ("blog-1a2b3c", "blog-1a2b3c"), ("/srv/blog", "web")] {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
+        let mut cluster = cluster();
 
         // The directory takes over the only object of this project, and with it the title.
         apply_files(&mut cluster, "webyaml-1a2b3c", vec![plain_deployment("web")]);

@@ -45,7 +45,7 @@ fn delete_release(cluster: &mut Cluster, number: u64) {
 #[test]
 fn unchanged_files_are_written_once_and_outlive_their_first_release() {
     let files = [1, 2, 3, 4].map(|seed| noise(seed, 100_000));
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     release(&mut cluster, 1, &files);
     let first = cluster.view.revision();
 
@@ -64,7 +64,7 @@ fn unchanged_files_are_written_once_and_outlive_their_first_release() {
 
 #[test]
 fn a_part_is_deleted_with_the_last_release_that_lists_it() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     for (version, seed) in [(1, 1), (2, 1), (3, 2)] {
         release(&mut cluster, version, &[noise(seed, 100_000)]);
     }
@@ -79,7 +79,7 @@ fn a_part_is_deleted_with_the_last_release_that_lists_it() {
 #[test]
 fn a_release_is_refused_if_its_shared_parts_were_deleted_meanwhile() {
     let files = [noise(1, 100_000)];
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     release(&mut cluster, 1, &files);
     let start = draft(&cluster, 2, &files).start(&cluster.view, &BTreeSet::new(), cluster.now).unwrap();
 
@@ -90,7 +90,7 @@ fn a_release_is_refused_if_its_shared_parts_were_deleted_meanwhile() {
 
 #[test]
 fn a_rollback_stores_no_file_again_and_passes_a_full_quota() {
-    let mut cluster = cluster_at(ClusterLevel::FOUR);
+    let mut cluster = cluster();
     release(&mut cluster, 1, &[noise(1, 100_000)]);
     release(&mut cluster, 2, &[noise(2, 100_000)]);
     let hard = json!({"secrets": "0", "configmaps": "2", "count/releases.copepod.io": "2"});
@@ -103,15 +103,4 @@ fn a_rollback_stores_no_file_again_and_passes_a_full_quota() {
     cluster.roll_back();
     assert_eq!(cluster.versions(), "settings=1");
     assert!(stored_bytes(&cluster) < before + 5000);
-}
-
-#[test]
-fn releases_share_nothing_before_level_4() {
-    let mut cluster = cluster_at(ClusterLevel::THREE);
-    for version in [1, 2] {
-        release(&mut cluster, version, &[noise(1, 100_000)]);
-    }
-
-    let owners = cluster.view.objects(&SECRETS, None).map(|part| part.meta.controller().unwrap().name.to_string());
-    assert_eq!(owners.collect::<Vec<_>>(), ["shop-1", "shop-2"]);
 }

@@ -62,12 +62,6 @@ fn by_kubectl(mut request: Request) -> Request {
     request
 }
 
-fn raise_level(cluster: &mut Cluster) {
-    let patch = json!({"data": {ClusterLevel::KEY: ClusterLevel::FIVE.to_string()}});
-    let writer = User::system(ClusterLevel::WRITER);
-    cluster.submit(&[Request::merge::<ConfigMap>(&writer, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch)]);
-}
-
 fn delete(cluster: &mut Cluster, keys: impl IntoIterator<Item = Key>) {
     for key in keys {
         let mut request =
@@ -88,7 +82,7 @@ fn delete(cluster: &mut Cluster, keys: impl IntoIterator<Item = Key>) {
 #[test]
 fn kubectl_changes_nothing_by_applying_the_same_manifest() {
     for workload in of_each_kind() {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         for version in ['1', '2'] {
             release(&mut cluster, Some(version), vec![workload.clone()]);
             assert_eq!((written_image(&cluster, &workload), image(&cluster)), (json!("shop"), json!(pin(version))));
@@ -104,15 +98,22 @@ fn kubectl_changes_nothing_by_applying_the_same_manifest() {
 }
 
 #[test]
-fn the_pins_of_the_previous_version_are_converted_without_a_restart() {
+fn stored_inline_pins_are_converted_without_a_restart() {
     for workload in of_each_kind() {
-        let mut cluster = cluster_at(ClusterLevel::FOUR);
-        release(&mut cluster, Some('1'), vec![workload.clone()]);
+        // A write without a purpose stores the pin as it is written.
+        let mut inline = workload.clone();
+        inline.options.purpose = None;
+        let RequestAction::Patch { patch: Patch::Apply(manifest) } = &mut inline.action else { panic!("not an apply") };
+        manifest["spec"]["template"]["spec"]["containers"][0]["image"] = json!(pin('1'));
+
+        let mut cluster = cluster();
+        cluster.submit(&[inline]);
+        cluster.wait(2);
+        cluster.wait(2);
         assert_eq!(written_image(&cluster, &workload), pin('1'));
         let pod = only_pod(&cluster).meta.uid.clone();
 
-        raise_level(&mut cluster);
-        release(&mut cluster, None, vec![workload.clone()]);
+        release(&mut cluster, Some('1'), vec![workload.clone()]);
 
         assert_eq!(written_image(&cluster, &workload), "shop");
         assert_eq!(only_pod(&cluster).meta.uid, pod);
@@ -126,7 +127,7 @@ fn the_pins_of_the_previous_version_are_converted_without_a_restart() {
 
 #[test]
 fn a_tag_that_is_set_again_by_hand_has_no_pin() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     release(&mut cluster, Some('1'), vec![apply::<Deployment>("db", long_running())]);
 
     for tag in ["shop:fix", "shop"] {
@@ -137,7 +138,7 @@ fn a_tag_that_is_set_again_by_hand_has_no_pin() {
 
 #[test]
 fn a_pin_that_a_restart_moves_is_stored_as_an_annotation() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     let workload = apply::<Deployment>("db", long_running());
     release(&mut cluster, Some('1'), vec![workload.clone()]);
 
@@ -182,7 +183,7 @@ fn an_exported_manifest_keeps_its_pin_unless_its_tag_may_have_been_edited() {
             (&unpushed, true, &*unpushed, 0),
             (&unpushed, false, "shop:built", 1),
         ] {
-            let mut cluster = cluster_at(ClusterLevel::FIVE);
+            let mut cluster = cluster();
             release(&mut cluster, Some('1'), vec![apply::<Deployment>("db", long_running())]);
 
             let outcome = apply_export(&mut cluster, name, exported, is_annotated);
@@ -193,7 +194,7 @@ fn an_exported_manifest_keeps_its_pin_unless_its_tag_may_have_been_edited() {
 
 #[test]
 fn an_apply_records_only_the_users_manifest_for_kubectl() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     let workload = apply::<Deployment>("db", long_running());
     let mut created = manifest_of(&workload);
     created["metadata"]["annotations"][LAST_APPLIED] = json!(manifest_of(&workload).to_string());
@@ -227,8 +228,8 @@ fn a_cron_job_is_pinned_unless_it_always_pulls() {
         template["spec"]["containers"][0]["imagePullPolicy"] = json!(policy);
         let spec = json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": template}}});
 
-        // Version 0.4.0 may have left a late pin.
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        // A stored CronJob may have a late pin.
+        let mut cluster = cluster();
         let late_pin = json!({"annotations": {pulled_images::late_pin_key("c"): pin('9')}});
         let cron_job = apply::<CronJob>("report", json!({"metadata": late_pin, "spec": spec}));
         release(&mut cluster, Some('1'), vec![cron_job.clone()]);
@@ -251,7 +252,7 @@ fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
     let database = apply::<Deployment>("db", database);
 
     for (keeps_data, expected) in [(true, pin('2')), (false, "shop".to_owned())] {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         for version in ['1', '2'] {
             release(&mut cluster, Some(version), vec![claim.clone(), database.clone()]);
         }
@@ -272,7 +273,7 @@ fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
 
 #[test]
 fn a_claim_that_no_workload_mounts_chooses_no_digest() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let metadata = json!({"annotations": {"copepod.io/image-pins": format!("db={}", pin('6'))}});
     cluster.submit(&[apply::<PersistentVolumeClaim>("other", json!({"metadata": metadata, "spec": storage}))]);
@@ -316,7 +317,7 @@ fn the_record_on_a_databases_own_claim_chooses_its_digest() {
     let both = [with_claim("admin", "admin:1", "admin"), database.clone()].concat();
 
     // The update happens under another project's name, and while the other PVC is not mounted.
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     for (project, version, requests) in [("a", '1', both.clone()), ("moved", '2', database)] {
         release_as(&mut cluster, project, version, requests);
         delete_project(&mut cluster, project);
@@ -333,7 +334,7 @@ fn the_record_on_a_databases_own_claim_chooses_its_digest() {
 
 #[test]
 fn projects_that_share_a_claim_keep_their_own_digests() {
-    let mut cluster = cluster_at(ClusterLevel::FIVE);
+    let mut cluster = cluster();
     release_as(&mut cluster, "backup", '1', with_claim("backup", "shop", "data"));
     release_as(&mut cluster, "shop", '2', with_claim("db", "shop", "data"));
     delete_project(&mut cluster, "shop");
@@ -358,7 +359,7 @@ fn a_cron_job_is_pinned_according_to_the_pull_policy_that_it_ends_up_with() {
         (cron_job("shop", Some("IfNotPresent")), "Always", "shop".to_owned()),
         (cron_job("shop:1", None), "IfNotPresent", pin('1')),
     ] {
-        let mut cluster = cluster_at(ClusterLevel::FIVE);
+        let mut cluster = cluster();
         release(&mut cluster, Some('1'), vec![first.clone()]);
         release(&mut cluster, Some('1'), vec![cron_job("shop", None)]);
 

@@ -2,9 +2,7 @@
 
 use std::rc::Rc;
 
-use copepod_api::{
-    ClusterLevel, Patch, Request, RequestAction, RequestTarget, pushed_images, transactions::ApplyRequest,
-};
+use copepod_api::{Patch, Request, RequestAction, RequestTarget, pushed_images, transactions::ApplyRequest};
 use copepod_project::{
     checkout::ProjectCheckout,
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
@@ -19,7 +17,7 @@ use super::{
     node::{FAULT, SimulatedNode},
     pushes, server,
 };
-use crate::control_loops::{Cluster, releases::cluster_at};
+use crate::control_loops::{Cluster, releases::cluster};
 
 const IMAGE: &str = "shop";
 const HOUR: i64 = 3600;
@@ -30,13 +28,13 @@ struct Shop {
 }
 
 impl Shop {
-    fn at(level: ClusterLevel) -> Shop {
-        Shop { cluster: cluster_at(level), node: SimulatedNode::default() }
+    fn new() -> Shop {
+        Shop { cluster: cluster(), node: SimulatedNode::default() }
     }
 
     /// Has a build of `v1` as release 1.
     fn running() -> Shop {
-        let mut shop = Shop::at(ClusterLevel::NEWEST);
+        let mut shop = Shop::new();
         shop.build_and_apply("v1", &web("first"));
         shop
     }
@@ -154,7 +152,7 @@ fn a_build_without_a_release_is_kept_for_some_hours_after_its_last_push() {
 
 #[test]
 fn the_tag_moves_only_after_the_migration_and_not_over_a_newer_push() {
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    let mut shop = Shop::new();
     shop.build_and_apply("v1", &with_migration("first"));
     assert_eq!(shop.stored_manifest(IMAGE), None);
     shop.migration_exits(0);
@@ -181,25 +179,23 @@ fn an_automatic_rollback_leaves_the_tag_of_a_push() {
 
 #[test]
 fn a_rollback_moves_the_tag_back_until_the_next_push() {
-    for level in [ClusterLevel::FOUR, ClusterLevel::NEWEST] {
-        let mut shop = Shop::at(level);
-        for version in ["v1", "v2"] {
-            shop.push(version);
-            shop.apply(&web("first"));
-        }
-
-        shop.send(server::rollback_request("shop", 1));
-        shop.apply(&web("second"));
-        shop.assert_versions("v1", "v1");
-
-        shop.push("v2");
-        shop.apply(&web("second"));
-        shop.assert_versions("v2", "v2");
-
-        shop.push("v3");
-        shop.send(server::rollback_request("shop", 1));
-        shop.assert_versions("v1", "v3");
+    let mut shop = Shop::new();
+    for version in ["v1", "v2"] {
+        shop.push(version);
+        shop.apply(&web("first"));
     }
+
+    shop.send(server::rollback_request("shop", 1));
+    shop.apply(&web("second"));
+    shop.assert_versions("v1", "v1");
+
+    shop.push("v2");
+    shop.apply(&web("second"));
+    shop.assert_versions("v2", "v2");
+
+    shop.push("v3");
+    shop.send(server::rollback_request("shop", 1));
+    shop.assert_versions("v1", "v3");
 }
 
 #[test]
@@ -245,7 +241,7 @@ fn another_spelling_of_a_built_image_gets_its_own_pin() {
 
 #[test]
 fn a_release_has_the_commit_that_its_images_were_built_from() {
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    let mut shop = Shop::new();
     for (commit, build, expected) in
         [("a", Some("v1"), "a"), ("b", None, "a"), ("c", None, "a"), ("d", Some("v2"), "d")]
     {

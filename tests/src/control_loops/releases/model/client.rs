@@ -51,9 +51,8 @@ pub(super) struct SimulatedRepository {
 impl SimulatedClient<'_> {
     /// Calls a decision, and answers its questions, until it has none. Returns the message of a refusal.
     pub fn decide<T>(&self, decision: impl Fn(&ProjectFacts) -> Decided<T>) -> Result<T, String> {
-        let limits = ServerLimits { keeps_releases: true, level: self.view.level(), ..ServerLimits::default() };
         let salt = format!("salt-{}", self.view.revision().0);
-        let mut facts = ProjectFacts { limits: Some(limits), salt, ..ProjectFacts::default() };
+        let mut facts = ProjectFacts { limits: Some(ServerLimits::default()), salt, ..ProjectFacts::default() };
 
         for _ in 0..ROUNDS_MAX {
             match decision(&facts) {

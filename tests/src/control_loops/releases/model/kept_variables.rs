@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use copepod_api::{ClusterLevel, releases::ReleasePhase, resource::JOBS, transactions::ApplyRequest};
+use copepod_api::{releases::ReleasePhase, resource::JOBS, transactions::ApplyRequest};
 use copepod_project::{
     checkout::ProjectCheckout,
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording, variables::edit::VariableEdit},
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::control_loops::{
     Cluster,
-    releases::{cluster_at, project},
+    releases::{cluster, project},
 };
 
 struct Shop {
@@ -32,13 +32,13 @@ struct Shop {
 }
 
 impl Shop {
-    fn at(level: ClusterLevel) -> Shop {
-        Shop { cluster: cluster_at(level), node: SimulatedNode::default(), disk: SimulatedDisk::default() }
+    fn new() -> Shop {
+        Shop { cluster: cluster(), node: SimulatedNode::default(), disk: SimulatedDisk::default() }
     }
 
     /// Has releases 1 and 2 with the key `revoked`, and release 3 with the key `current`.
-    fn after_rotation(level: ClusterLevel) -> Shop {
-        let mut shop = Shop::at(level);
+    fn after_rotation() -> Shop {
+        let mut shop = Shop::new();
         shop.set("KEY", Some("revoked"));
         shop.apply(&web("web:1"), "");
         shop.apply(&web("web:2"), "");
@@ -117,7 +117,7 @@ fn web(image: &str) -> Value {
 
 #[test]
 fn only_a_rollback_of_both_code_and_variables_warns() {
-    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    let mut shop = Shop::after_rotation();
     assert_eq!(shop.warned_names(1), ["KEY"]);
     assert!(shop.warned_names(2).is_empty());
 
@@ -127,7 +127,7 @@ fn only_a_rollback_of_both_code_and_variables_warns() {
 
 #[test]
 fn later_releases_continue_from_the_old_code_with_the_current_variables() {
-    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    let mut shop = Shop::after_rotation();
     assert_eq!(shop.cluster.history().code_rollback_target().unwrap().spec.number, 1);
     shop.restore_code(1).unwrap();
     assert_eq!(shop.served(), "web:1 current");
@@ -144,7 +144,7 @@ fn later_releases_continue_from_the_old_code_with_the_current_variables() {
 
 #[test]
 fn the_previous_code_outlasts_many_changes_of_variables() {
-    let mut shop = Shop::after_rotation(ClusterLevel::NEWEST);
+    let mut shop = Shop::after_rotation();
     for value in 1..=11 {
         shop.set("KEY", Some(&value.to_string()));
     }
@@ -156,7 +156,7 @@ fn the_previous_code_outlasts_many_changes_of_variables() {
 
 #[test]
 fn a_value_from_a_local_file_is_kept_unless_it_selects_the_image() {
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    let mut shop = Shop::new();
     shop.apply(&web("web:${TAG}"), "TAG=1\nKEY=revoked");
     shop.apply(&web("web:${TAG}"), "TAG=2\nKEY=current");
     assert_eq!(shop.warned_names(1), ["KEY"]);
@@ -173,7 +173,7 @@ fn no_migration_runs_when_the_variables_are_kept() {
         services["web"]["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
         services
     };
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    let mut shop = Shop::new();
     for (image, dot_env) in [("web:1", "KEY=revoked"), ("web:2", "KEY=current")] {
         shop.apply(&services(image), dot_env);
         shop.cluster.migration_exits(0);
@@ -191,11 +191,8 @@ fn no_migration_runs_when_the_variables_are_kept() {
 }
 
 #[test]
-fn keeping_the_variables_is_refused_without_a_source_or_before_level_5() {
-    let refusal = Shop::after_rotation(ClusterLevel::FOUR).restore_code(1).unwrap_err();
-    assert!(refusal.contains("requires cluster level 5"), "{refusal}");
-
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+fn keeping_the_variables_is_refused_without_a_source() {
+    let mut shop = Shop::new();
     shop.cluster.release(project(1, 1)).unwrap();
     shop.cluster.migration_exits(0);
     let refusal = shop.restore_code(1).unwrap_err();
@@ -204,7 +201,7 @@ fn keeping_the_variables_is_refused_without_a_source_or_before_level_5() {
 
 #[test]
 fn keeping_the_variables_is_refused_if_they_do_not_fit_the_old_code() {
-    let mut shop = Shop::at(ClusterLevel::NEWEST);
+    let mut shop = Shop::new();
     shop.set("KEY", Some("old"));
     shop.set("TAG", Some("1"));
     shop.apply(&web("web:${TAG}"), "");

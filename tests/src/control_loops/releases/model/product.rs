@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Patch, Request, RequestAction,
+    Patch, Request, RequestAction,
     json::text_at,
     k8s_openapi::api::{
         apps::v1::Deployment,
@@ -39,7 +39,7 @@ use super::{
 };
 use crate::control_loops::{
     Cluster,
-    releases::{ada, cluster_at},
+    releases::{ada, cluster},
 };
 
 const WEB_IMAGE: &str = "web:latest";
@@ -51,7 +51,7 @@ pub(super) enum PlantedBug {
     EnvSetResetsScale,
     RollbackMerges,
     AutomaticRollbackRestoresEverything,
-    /// A build moves the tag when it is pushed, as in 0.4.0.
+    /// A build moves the tag when it is pushed.
     BuildMovesTag,
     RollbackKeepsTag,
     NothingIsTracked,
@@ -77,7 +77,7 @@ impl Product {
     pub fn new(bug: Option<PlantedBug>) -> Product {
         let mut node = SimulatedNode::default();
         node.ignores_pins = bug == Some(PlantedBug::NodePullsTag);
-        let cluster = cluster_at(ClusterLevel::NEWEST);
+        let cluster = cluster();
         let mut product = Product { cluster, node, bug, is_built: false, announced: BTreeSet::new(), past: Vec::new() };
 
         let values = PRODUCTION.map(|(name, value)| (name.to_owned(), value.to_owned())).into();

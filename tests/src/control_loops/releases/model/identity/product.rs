@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use copepod_api::{
-    ClusterLevel, Key, Revision,
+    Key, Revision,
     k8s_openapi::api::{apps::v1::Deployment, core::v1::Secret},
     pulled_images::without_pin,
     releases::RELEASES,
@@ -28,11 +28,11 @@ use super::{
     applications::{Application, CheckoutCommand, CheckoutStep, Deployed, Form, STRANGER},
     checkouts::{self, VARIABLE},
 };
-use crate::control_loops::{Cluster, releases::cluster_at};
+use crate::control_loops::{Cluster, releases::cluster};
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum IdentityBug {
-    /// As in 0.4.0, a command ignores the working directory unless it has a Compose file.
+    /// A command ignores the working directory unless it has a Compose file.
     OnlyComposeFilesSelect,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct IdentityProduct {
 impl IdentityProduct {
     pub fn new(bug: Option<IdentityBug>) -> IdentityProduct {
         let mut product = IdentityProduct {
-            cluster: cluster_at(ClusterLevel::NEWEST),
+            cluster: cluster(),
             node: SimulatedNode::default(),
             disk: Rc::new(checkouts::disk()),
             bug,
