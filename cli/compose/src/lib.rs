@@ -20,10 +20,7 @@ use std::{
 };
 
 use copepod_api::compose::lifecycle::ImageMetadata;
-use copepod_api::{
-    ClusterLevel,
-    compose::{copies::CopyLayout, tracked_files::TrackedFiles},
-};
+use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use serde_json::Value;
 
 pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
@@ -161,8 +158,9 @@ pub struct ComposeProject<'a> {
     pub image_volumes: MetadataByImage,
     /// Random text for Secrets that have no salt yet. Without it, the hash of a pod's configuration is not salted.
     pub salt: Option<&'a str>,
-    /// The level of the cluster, which says what its nodes understand.
-    pub level: ClusterLevel,
+    /// The objects must work without a Copepod node's help and without the steps of an apply. That is the case for
+    /// `copepod convert`, and for a Kubernetes cluster.
+    pub is_portable: bool,
 }
 
 /// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.
@@ -235,10 +233,6 @@ pub struct ComposeSeed {
     pub is_new: bool,
     /// The PVC is new, and must not start empty.
     pub is_required: bool,
-    /// The nodes cannot receive files, so the image's `tar` has to.
-    pub uses_tar: bool,
-    /// The nodes can list the volume, which shows whether a container has written to it.
-    pub can_be_listed: bool,
     /// The files that belong to the release, if the path is in a repository.
     pub tracked: Option<TrackedSeed>,
     /// The volume as an argument of `copepod cp`, such as `web:/data`.
@@ -265,7 +259,7 @@ pub struct TrackedSeed {
     pub files: TrackedFiles,
     /// Those of the live release, if it has recorded any.
     pub released: Option<TrackedFiles>,
-    /// The node writes them when the new pods start. Pods of earlier versions do not ask for that.
+    /// The node writes them when the new pods start. A template that has not changed since 0.4.0 does not ask for that.
     pub is_delivered: bool,
     /// The running pods ask for it too, so a rollback to them reverts the files.
     pub is_revertible: bool,

@@ -40,7 +40,7 @@ impl ComposeHost for Files<'_> {
     }
 }
 
-/// The objects by `Kind/name`, with `warnings` or `errors` beside them.
+/// The portable objects by `Kind/name`, with `warnings` or `errors` beside them.
 fn converted(text: &str) -> Value {
     converted_in(&[], text)
 }
@@ -60,6 +60,7 @@ fn converted_in(live: &[Value], text: &str) -> Value {
             live,
             pruned_set,
             builds: true,
+            is_portable: true,
             image_volumes: [
                 ("db:1".to_owned(), Ok(vec!["/data".to_owned(), "/data/logs".to_owned()])),
                 ("db:2".to_owned(), Ok(vec!["/data".to_owned()])),
@@ -80,10 +81,11 @@ fn converted_in(live: &[Value], text: &str) -> Value {
                     .map(|it| format!("{}/{}", it["kind"], it["metadata"]["name"]).replace('"', ""))
                     .collect::<Value>()
             };
+            let new_seeds = seeds.iter().filter(|it| it.is_new);
             let mut all = json!({
                 "warnings": lines(&project.warnings), "obsolete": labels(&obsolete), "orphans": labels(&orphans), "conflicts": conflicts,
                 "builds": builds.iter().map(|it| format!("{} {}", it.image, it.arguments.join(" "))).collect::<Value>(),
-                "seeds": seeds.iter().map(|it| json!([it.directory.to_str(), it.pod])).collect::<Value>(),
+                "seeds": new_seeds.map(|it| json!([it.directory.to_str(), it.pod])).collect::<Value>(),
             });
             for ComposeObject { object, .. } in project.objects {
                 let key = format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "");
@@ -146,14 +148,6 @@ fn keys_become_fields_of_the_container() {
     ] {
         let all = web(keys, "");
         assert_eq!((container(&all).pointer(field), &all["warnings"]), (Some(&value), &json!([])), "{keys}");
-    }
-}
-
-#[test]
-fn an_external_network_warns_of_other_namespaces() {
-    for is_external in [false, true] {
-        let all = web("networks: [edge]", &format!("networks: {{edge: {{external: {is_external}}}}}"));
-        assert_eq!(all["warnings"].to_string().contains("SERVICE.NAMESPACE"), is_external, "{all}");
     }
 }
 
@@ -246,7 +240,7 @@ fn networks_are_kept_apart() {
     let all = web("networks: [default, back], ports: ['80:8080']", rest);
     let policy = |name: &str| &all[format!("NetworkPolicy/shop-{name}")]["spec"];
     assert_eq!(policy("web")["ingress"][1], json!({"ports": [{"port": 8080, "protocol": "TCP"}]}));
-    assert_eq!(policy("db")["egress"][0]["to"], json!([policy("web")["ingress"][0]["from"][0]]));
+    assert_eq!(policy("db")["egress"][0]["to"], json!(policy("web")["ingress"][0]["from"].as_array().unwrap()[..3]));
     assert!(policy("off")["policyTypes"][1] == "Egress" && policy("off")["egress"].is_null());
     assert_eq!(pod(&web("", "  guest: {image: guest, network_mode: 'service:web'}"))["containers"][1]["name"], "guest");
 }
@@ -308,6 +302,13 @@ fn mistakes_are_named_with_their_lines() {
         ("x-copepod: {host: a.test}, expose: [1, 2]", "", ":2: x-copepod: port is missing"),
         ("volumes: ['a:/a']", "volumes: {a: {x-copepod: {standby: 5}}}", ":3: standby: \"5\" is not a valid standby"),
         ("volumes: ['a:/a']", "volumes: {a: {x-copepod: {seed: ./none}}}", ":3: seed: directory /shop/none not found"),
+        ("ulimits: {memlock: unlimited}", "", ":2: memlock: expected a non-negative integer, or -1 for no limit"),
+        ("ulimits: {nofile: {soft: -1, hard: 1}}", "", "exceeds the hard limit"),
+        ("ulimits: {nofile: {hard: 1}}", "", "soft is missing"),
+        ("ulimits: [nofile=1]", "", ":2: ulimits: expected a mapping"),
+        ("ulimits: {files: 1}", "", ":2: files: unknown ulimit"),
+        ("depends_on: {b: {restart: always}}", "  b: {image: b}", ":2: restart: expected true or false"),
+        ("tmpfs: '/run:szie=1m'", "", "invalid option \"szie=1m\""),
         ("deploy: 3", "", ":2: deploy: expected a mapping"),
         ("mem_limit: '1,5g'", "", ":2: mem_limit: expected a size"),
         ("user: '${UNSET:?who}'", "", ":2: user: variable UNSET is required: who"),

@@ -6,7 +6,6 @@ pub(super) mod tracked;
 use std::{collections::BTreeSet, path::Path};
 
 use copepod_api::{
-    ClusterLevel,
     compose::copies::CopyLayout,
     json::{list_at, text_at},
 };
@@ -178,9 +177,7 @@ fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &P
             pod.annotate(READ_ONLY_ANNOTATION, &bind.secret_name(project));
         }
     }
-    if project.options.level >= ClusterLevel::FOUR
-        && (bind.has_live_mirror(project) || project.host.is_too_large(&bind.path))
-    {
+    if !project.options.is_portable && (bind.has_live_mirror(project) || project.host.is_too_large(&bind.path)) {
         return add_mirror(project, pod, mount, bind).map(Some);
     }
 

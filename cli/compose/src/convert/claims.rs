@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Quantity,
+    Quantity,
     compose::WRITTEN_AT_ANNOTATION,
     json::{list_at, text_at},
     persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
@@ -125,8 +125,7 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
         project.host.note_data(bind.path);
     }
 
-    let is_required = is_new && has_files;
-    if is_required || is_interrupted(project, bind.name) || project.options.level >= ClusterLevel::FOUR {
+    if has_files || is_interrupted(project, bind.name) || !project.options.is_portable {
         let seed = ComposeSeed {
             claim: bind.name.to_owned(),
             directory: bind.path.to_owned(),
@@ -134,15 +133,10 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             kind: if bind.is_mirror { SeedKind::Mirror } else { SeedKind::Writable },
             image: seed_image(bind.extension)?,
             is_new,
-            is_required,
-            can_be_listed: project.options.level >= ClusterLevel::FIVE,
+            is_required: is_new && has_files,
             ..ComposeSeed::default()
         };
         add_seed(project, seed);
-    } else if has_files {
-        let name = bind.name;
-        project
-            .warn(at, format!("local changes are not sent to the PVC {name} below cluster level 4; use `copepod cp`"));
     }
     Ok(volume)
 }
@@ -169,7 +163,7 @@ fn seed_image(extension: Option<&YamlNode>) -> Checked<Option<String>> {
 
 fn add_seed(project: &mut Project, seed: ComposeSeed) {
     if project.steps.seeds.iter().all(|other| other.claim != seed.claim) {
-        project.steps.seeds.push(ComposeSeed { uses_tar: project.options.level < ClusterLevel::FOUR, ..seed });
+        project.steps.seeds.push(seed);
     }
 }
 
@@ -183,7 +177,7 @@ fn nominal_size<'a>(live: Option<&'a Value>, extension: Option<&YamlNode>) -> Op
 }
 
 /// Records in each new PVC where services write to it. If the project is deleted and applied again with other PVCs at
-/// those paths, only this shows where its data was. PVCs of earlier versions stay unchanged.
+/// those paths, only this shows where its data was. An existing PVC without this record stays unchanged.
 pub(super) fn record_written_paths(project: &mut Project) {
     let mut written: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for container in project.objects.values().flat_map(|made| replacement::containers(&made.object)) {

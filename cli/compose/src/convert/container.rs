@@ -1,6 +1,6 @@
 //! What a container runs: its image, command, init process and hooks.
 
-use copepod_api::{ClusterLevel, compose::lifecycle::INIT_ANNOTATION};
+use copepod_api::compose::lifecycle::INIT_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::{
@@ -37,7 +37,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         container["readinessProbe"] = probe;
     }
     add_init(project, pod, service)?;
-    ulimits::add(project, pod, service);
+    ulimits::add(project, pod, service)?;
     for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
         match service.items(key)? {
             [] => (),
@@ -89,16 +89,10 @@ fn image(project: &mut Project, service: &YamlNode) -> Checked<Value> {
 }
 
 fn add_init(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
-    if !service.flag("init", false)? {
-        return Ok(());
-    }
-
-    if project.options.level < ClusterLevel::FOUR {
-        project.warn(service.require("init")?, "takes effect only when the file is applied to a cluster at level 4");
-    } else if replacement::has_current_template(project, service) {
+    if service.flag("init", false)?
+        && replacement::takes_effect(project, service, service.require("init")?, "this setting")
+    {
         pod.annotate(INIT_ANNOTATION, &dns_label(&service.key));
-    } else {
-        project.warn(service.require("init")?, "takes effect with the next update of this service");
     }
     Ok(())
 }

@@ -40,8 +40,8 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked {
         if condition == COMPLETED && project.members(other).len() > 1 {
             return Err(at.message("cannot wait for the completion of a service that shares its network"));
         }
-        // Services in one pod are replaced together. A malformed value only warns, as in 0.3.0.
-        if at.flag("restart", false).unwrap_or(true) && other.key != pod.service.key {
+        // Services in one pod are replaced together.
+        if at.flag("restart", false)? && other.key != pod.service.key {
             let advice = "if it needs that, use `copepod rollout restart`";
             project.warn(
                 at.require("restart")?,

@@ -3,10 +3,7 @@
 //! The template has both a number for a device plugin and a selection for CDI. The cluster uses one of them for each pod
 //! (`copepod_api::compose::gpus`).
 
-use copepod_api::{
-    ClusterLevel,
-    compose::gpus::{ALL_GPUS, GPUS_ANNOTATION_PREFIX, NVIDIA_GPU, NVIDIA_RUNTIME, VISIBLE_DEVICES},
-};
+use copepod_api::compose::gpus::{ALL_GPUS, GPUS_ANNOTATION_PREFIX, NVIDIA_GPU, NVIDIA_RUNTIME, VISIBLE_DEVICES};
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, replacement};
@@ -20,9 +17,9 @@ const GPUS_MAX: u32 = 256;
 struct GpuRequest<'a> {
     /// The values for the annotation.
     ids: Vec<String>,
-    /// The number that version 0.4.0 requests, if any.
+    /// The number that a template without the annotation requests, if any.
     previous_count: Option<u32>,
-    /// A setting that version 0.4.0 ignores: IDs, or the runtime.
+    /// A setting that only the annotation expresses: IDs, or the runtime.
     new_setting: Option<&'a YamlNode>,
 }
 
@@ -32,12 +29,11 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
 
     let mut count = previous_count.map(|count| count as usize);
     if !ids.is_empty() {
-        match reason_to_wait(project, service, &annotation) {
-            None => {
-                pod.annotate(&annotation, &ids.join(","));
-                count = Some(ids.len());
-            }
-            Some(reason) => new_setting.into_iter().for_each(|setting| project.warn(setting, reason)),
+        if gets_annotation(project, service, &annotation) {
+            pod.annotate(&annotation, &ids.join(","));
+            count = Some(ids.len());
+        } else if let Some(setting) = new_setting {
+            replacement::warn_of_omission(project, setting, "this selection of GPUs");
         }
     }
 
@@ -54,16 +50,12 @@ pub(super) fn id_of(cdi_name: &str) -> Option<&str> {
     cdi_name.strip_prefix(NVIDIA_GPU)?.strip_prefix('=')
 }
 
-/// Returns why a template keeps the form of version 0.4.0. Applying an unchanged file must not restart a service.
-fn reason_to_wait(project: &Project, service: &YamlNode, annotation: &str) -> Option<&'static str> {
-    if project.options.level < ClusterLevel::FIVE {
-        return Some("selecting GPUs this way needs a Copepod cluster at level 5");
-    }
-
+/// A running template without the annotation gets it with its next pods. Applying an unchanged file must not restart a
+/// service.
+fn gets_annotation(project: &Project, service: &YamlNode, annotation: &str) -> bool {
     let templates = replacement::live_templates(project, service);
     let is_annotated = templates.iter().any(|template| template["metadata"]["annotations"][annotation].is_string());
-    let is_current = is_annotated || replacement::gets_new_pods(project, service);
-    (!is_current).then_some("these GPUs are selected with the next change of the service, which restarts it")
+    !project.options.is_portable && (is_annotated || replacement::gets_new_pods(project, service))
 }
 
 impl<'a> GpuRequest<'a> {

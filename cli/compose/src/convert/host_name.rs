@@ -1,7 +1,6 @@
 //! The stable host name of a single writer. Programs such as RabbitMQ store their data under their host name.
 
 use copepod_api::{
-    ClusterLevel,
     compose::{SERVICE_LABEL, stops_before_replacement},
     json::{find_number, find_text, set_field, text_at},
 };
@@ -17,7 +16,7 @@ pub(super) fn add<'a>(project: &Project<'a>, pod: &mut Pod<'a>) -> Checked {
     if has_name
         || !stops_before_replacement(&template)
         || !workload::has_one_writer(project, pod.service)?
-        || project.options.level < ClusterLevel::FOUR
+        || project.options.is_portable
     {
         return Ok(());
     }
@@ -25,7 +24,7 @@ pub(super) fn add<'a>(project: &Project<'a>, pod: &mut Pod<'a>) -> Checked {
     let name = match project.live("Deployment", &pod.name) {
         None => pod.name.as_str(),
         Some(live) => match find_text(live, "spec.template.spec.hostname") {
-            // After a rollback, a template from before level 4 can have a name too.
+            // After a rollback, a template without the `level` annotation can have a name too.
             Some(name) => name,
             None if find_number(live, "spec.replicas") > Some(1) => return Ok(()),
             None if !replacement::gets_new_pods(project, pod.service) => return Ok(()),

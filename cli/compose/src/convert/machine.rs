@@ -1,7 +1,6 @@
 //! What a service uses of its machine: `devices`, `host-gateway` and `sysctls`.
 
 use copepod_api::{
-    ClusterLevel,
     compose::machine::{HOST_GATEWAY_ANNOTATION, are_device_permissions, device_volume_name, with_network_sysctls},
     pod::sysctl::{self, SysctlAllowlist, SysctlNamespace},
 };
@@ -29,7 +28,7 @@ pub(super) fn add_devices(project: &mut Project, pod: &mut Pod, service: &YamlNo
             }
             continue;
         }
-        if !takes_effect(project, pod, item, "this device") {
+        if !replacement::takes_effect(project, pod.service, item, "this device") {
             continue;
         }
 
@@ -62,7 +61,7 @@ pub(super) fn add_host_gateway(project: &mut Project, pod: &mut Pod, at: &YamlNo
         return Err(at.expected("a host name before host-gateway"));
     }
 
-    if takes_effect(project, pod, at, "host-gateway") {
+    if replacement::takes_effect(project, pod.service, at, "host-gateway") {
         pod.annotate(HOST_GATEWAY_ANNOTATION, name);
     }
     Ok(())
@@ -71,7 +70,7 @@ pub(super) fn add_host_gateway(project: &mut Project, pod: &mut Pod, at: &YamlNo
 /// Adds the `sysctls` of a service to its pod, and refuses those that no node could set.
 pub(super) fn add_sysctls(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut allowed_everywhere = SysctlAllowlist::default();
-    if project.options.level >= ClusterLevel::FOUR {
+    if !project.options.is_portable {
         allowed_everywhere = with_network_sysctls(allowed_everywhere);
     }
 
@@ -97,19 +96,6 @@ pub(super) fn add_sysctls(project: &mut Project, pod: &mut Pod, service: &YamlNo
         push(&mut pod.spec["securityContext"]["sysctls"], json!({"name": *setting.key, "value": setting.text()?}));
     }
     Ok(())
-}
-
-/// Returns whether the pod gets a setting that version 0.3.0 ignored, and warns if it does not.
-fn takes_effect(project: &mut Project, pod: &Pod, at: &YamlNode, what: &str) -> bool {
-    if project.options.level < ClusterLevel::FOUR {
-        project.warn(at, format!("{what} is ignored, because it needs a Copepod cluster at level 4"));
-        return false;
-    }
-    if !replacement::has_current_template(project, pod.service) {
-        project.warn(at, format!("{what} takes effect with the next change of the service, which restarts it"));
-        return false;
-    }
-    true
 }
 
 /// Returns whether a source is a name such as `nvidia.com/gpu=all`.

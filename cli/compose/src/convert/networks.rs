@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use copepod_api::{
-    ClusterLevel,
     compose::{
         ENDPOINT_MODE_ANNOTATION, PROJECT_LABEL,
         networks::{ENFORCED_LEVEL_LABEL, NETWORKS_MAX, NetworkMembership, NetworkOrigin},
@@ -80,11 +79,8 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
         project.add(at, "Service", &name, object)?;
     }
 
-    if project.options.level >= ClusterLevel::FOUR {
-        add_generated_name(project, service)?;
-        join_networks(project, pod, service)?;
-    }
-    Ok(())
+    add_generated_name(project, service)?;
+    join_networks(project, pod, service)
 }
 
 /// Adds the name that Compose gives to the first container of a service.
@@ -175,14 +171,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
         let label = network.membership.label();
         pod.metadata["labels"][&label] = json!("true");
         peers.push(json!({"podSelector": {"matchLabels": {label.as_str(): "true"}}}));
-
-        if project.options.level >= ClusterLevel::FOUR {
-            peers.extend(foreign_peers(project, &label));
-        } else if network.is_external() {
-            let limit = format!("names in the external network {} resolve only within one namespace", network.key);
-            let advice = "reach a service of another namespace as SERVICE.NAMESPACE";
-            project.warn(service, format!("without cluster level 4, {limit}; {advice}"));
-        }
+        peers.extend(foreign_peers(project, &label));
     }
 
     let is_internal = own.iter().all(|network| network.is_internal);

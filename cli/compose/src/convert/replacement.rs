@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    ClusterLevel, Quantity,
+    Quantity,
     compose::{LEVEL_ANNOTATION, SERVICE_LABEL, pod_template},
     json::text_at,
     pulled_images, pushed_images,
@@ -18,15 +18,35 @@ use crate::{ComposeObject, tree::YamlNode};
 /// The cluster rewrites these for a pushed image.
 const PINNED_FIELDS: [&str; 2] = ["image", "imagePullPolicy"];
 
-/// Returns whether a service's pod template gets the features of cluster level 4. An older template gets them only when
-/// its pods are replaced anyway, so that applying an unchanged file restarts nothing.
+/// Returns whether a service's pod template gets the settings that only Copepod's nodes understand. A running template
+/// without the mark gets them only when its pods are replaced anyway, so that applying an unchanged file restarts
+/// nothing.
 pub(super) fn has_current_template(project: &Project, service: &YamlNode) -> bool {
     let is_marked =
         live_templates(project, service).iter().any(|it| it["metadata"]["annotations"][LEVEL_ANNOTATION].is_string());
-    project.options.level >= ClusterLevel::FOUR && (is_marked || gets_new_pods(project, service))
+    !project.options.is_portable && (is_marked || gets_new_pods(project, service))
 }
 
-/// Records the result of `has_current_template` for later conversions.
+/// Does the same as `has_current_template` for one setting, and warns if the pod does not get it.
+pub(super) fn takes_effect(project: &mut Project, service: &YamlNode, at: &YamlNode, what: &str) -> bool {
+    if has_current_template(project, service) {
+        return true;
+    }
+
+    warn_of_omission(project, at, what);
+    false
+}
+
+/// Explains why a pod template does not get a setting.
+pub(super) fn warn_of_omission(project: &mut Project, at: &YamlNode, what: &str) {
+    if project.options.is_portable {
+        project.warn(at, format!("{what} is ignored, because it needs `copepod apply` and a Copepod cluster"));
+    } else {
+        project.warn(at, format!("{what} takes effect with the next change of the service, which restarts it"));
+    }
+}
+
+/// Records the result of `has_current_template` for later conversions. Another value would restart every service.
 pub(super) fn mark_template(project: &Project, pod: &mut Pod) {
     if has_current_template(project, pod.service) {
         pod.annotate(LEVEL_ANNOTATION, "4");

@@ -1,16 +1,16 @@
 //! Keeps the values of variables out of a container's commands, which the role `view` can read.
 //!
 //! Each value goes into a Secret and reaches the container as an environment variable, to which the command refers.
-//! Nodes expand `$(NAME)` in `command` and `args`, and from cluster level 4 on in probes and hooks.
+//! All nodes expand `$(NAME)` in `command` and `args`, and Copepod's nodes also do so in probes and hooks.
 //!
-//! A probe or hook that starts a shell reads the variable itself, which works at any level and on Kubernetes.
+//! A probe or hook that starts a shell reads the variable itself, which also works on Kubernetes.
 //! Putting `$NAME` into the user's script would change the meaning of quotes and spaces in the value. So an outer
 //! shell assembles the original arguments, and replaces itself with the command.
 
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::{ClusterLevel, compose::COMMAND_VALUE_PREFIX};
+use copepod_api::compose::COMMAND_VALUE_PREFIX;
 use serde_json::{Value, json};
 use sha2::Digest;
 
@@ -55,7 +55,7 @@ impl SecretValues {
                 let quoted: Vec<String> = words.iter().map(|word| self.shell_word(word)).collect();
                 return vec![shell.text(), "-c".to_owned(), format!("exec {}", quoted.join(" "))];
             }
-            if project.options.level >= ClusterLevel::FOUR {
+            if !project.options.is_portable {
                 return words.iter().map(|word| self.argument(word)).collect();
             }
 

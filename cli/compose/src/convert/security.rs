@@ -1,7 +1,6 @@
 //! Who a container runs as, what it may do, and what it shares with its node.
 
 use copepod_api::{
-    ClusterLevel,
     compose::{
         GROUPS_ANNOTATION_PREFIX, USER_ANNOTATION_PREFIX,
         gpus::{NVIDIA_GPU, NVIDIA_RUNTIME},
@@ -50,7 +49,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     if let Some(runtime) = service.text_at("runtime")?.filter(|runtime| *runtime != "runc") {
         pod.spec["runtimeClassName"] = json!(runtime);
         let needs_class = runtime != NVIDIA_RUNTIME
-            || project.options.level < ClusterLevel::FIVE
+            || project.options.is_portable
             || at(&pod.container, "resources.limits").get(NVIDIA_GPU).is_none();
         if needs_class {
             project.warn(

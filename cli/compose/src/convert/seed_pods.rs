@@ -144,11 +144,10 @@ fn pod(seed: &ComposeSeed, user: &ClaimUser, neighbours: &[&Value]) -> Value {
     if let Some(name) = user.user_name() {
         metadata["annotations"][user.user_annotation()] = json!(name);
     }
-    if !seed.uses_tar {
-        // Nobody attaches, so the command never starts, and the image does not have to contain it.
-        metadata["annotations"][AWAIT_ATTACH_ANNOTATION] = container["name"].clone();
-        metadata["annotations"][RECEIVER_ANNOTATION] = json!("true");
-    }
+
+    // Nobody attaches, so the command never starts, and the image does not have to contain it.
+    metadata["annotations"][AWAIT_ATTACH_ANNOTATION] = container["name"].clone();
+    metadata["annotations"][RECEIVER_ANNOTATION] = json!("true");
 
     spec["containers"] = json!([container]);
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})

@@ -13,6 +13,11 @@ use crate::{Checked, tree::YamlNode};
 const NEUTRAL_OPTIONS: [&str; 9] =
     ["", "defaults", "rw", "nosuid", "nodev", "noatime", "nodiratime", "relatime", "rprivate"];
 
+/// The other options of `mount` and of tmpfs. An option that is in neither list is a mistake.
+const UNSUPPORTED_OPTIONS: &str = "async atime bind dev diratime dirsync huge inode32 inode64 mand mpol nomand \
+    norelatime nostrictatime noswap nr_blocks nr_inodes private rbind remount rshared rslave runbindable shared slave \
+    strictatime suid sync unbindable";
+
 /// Returns the source of a volume in memory. A size in percent is left to `configure`.
 pub(super) fn source(at: &YamlNode, options: &str) -> Checked<Value> {
     let mut source = json!({"emptyDir": {"medium": "Memory"}});
@@ -52,13 +57,16 @@ pub(super) fn configure(project: &mut Project, pod: &mut Pod, at: &YamlNode, vol
                 parsed.size_percent = size.strip_suffix('%').map(str::parse).transpose().map_err(|_| invalid())?
             }
             _ if NEUTRAL_OPTIONS.contains(&option) => (),
-            _ => project.warn(at, format!("the tmpfs option {option} is not supported and ignored")),
+            (name, _) if UNSUPPORTED_OPTIONS.split(' ').any(|known| known == name) => {
+                project.warn(at, format!("the tmpfs option {option} is not supported and ignored"));
+            }
+            _ => return Err(invalid()),
         }
     }
 
     if !replacement::has_current_template(project, pod.service) {
         if is_read_only || parsed != (TmpfsOptions { exec: parsed.exec, ..TmpfsOptions::default() }) {
-            project.warn(at, "the tmpfs options take effect when the service is created or updated at cluster level 4");
+            replacement::warn_of_omission(project, at, "each tmpfs option");
         }
         return Ok(());
     }

@@ -4,40 +4,18 @@ use copepod_api::compose::lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits
 use serde_json::json;
 
 use super::{Pod, Project, dns_label, replacement};
-use crate::{Checked, ComposeMessage, tree::YamlNode};
+use crate::{Checked, tree::YamlNode};
 
-pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) {
-    let Some(at) = service.get("ulimits") else { return };
-    if !at.is_map() {
-        ignore(project, at, at.expected("a mapping"));
-        return;
-    }
-
+pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut limits = Ulimits::new();
-    for entry in service.entries("ulimits").unwrap_or_default() {
-        match parse(entry) {
-            Ok(limit) => {
-                limits.insert(entry.key.to_string(), limit);
-            }
-            Err(problem) => ignore(project, entry, problem),
-        }
-    }
-    if limits.is_empty() {
-        return;
+    for entry in service.entries("ulimits")? {
+        limits.insert(entry.key.to_string(), parse(entry)?);
     }
 
-    if replacement::has_current_template(project, service) {
+    if !limits.is_empty() && replacement::takes_effect(project, service, service.require("ulimits")?, "this setting") {
         pod.annotate(&format!("{ULIMITS_ANNOTATION_PREFIX}{}", dns_label(&service.key)), &json!(limits).to_string());
-    } else {
-        project.warn(at, "the limits take effect when the service is created or updated at cluster level 4");
     }
-}
-
-/// Warns of a malformed setting. It is not an error, because 0.3.0 applied such files.
-fn ignore(project: &mut Project, setting: &YamlNode, mut problem: ComposeMessage) {
-    setting.dismiss();
-    problem.text.push_str("; the setting is ignored");
-    project.warnings.push(problem);
+    Ok(())
 }
 
 fn parse(entry: &YamlNode) -> Checked<Ulimit> {

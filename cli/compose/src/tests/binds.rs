@@ -62,8 +62,13 @@ impl ComposeHost for Checkout<'_> {
 }
 
 /// Converts the service `web` with these keys. `files` are words of the form `PATH=TEXT`.
-fn try_apply(
-    level: ClusterLevel,
+fn try_apply(live: &[Value], keys: &str, files: &str) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+    try_convert(false, live, keys, files)
+}
+
+/// Portable objects have the form of a service that has run since before the `level` annotation.
+fn try_convert(
+    is_portable: bool,
     live: &[Value],
     keys: &str,
     files: &str,
@@ -73,11 +78,11 @@ fn try_apply(
     let host = Checkout(Files(files.map(|(name, text)| (Path::new("/shop").join(name), text)).collect()));
 
     let files = vec![("compose.yaml", text.as_str())];
-    convert(&ComposeProject { files, directory: "/shop".into(), live, level, ..ComposeProject::default() }, &host)
+    convert(&ComposeProject { files, directory: "/shop".into(), live, is_portable, ..ComposeProject::default() }, &host)
 }
 
 fn apply(live: &[Value], volumes: &str, files: &str) -> ConvertedProject {
-    try_apply(ClusterLevel::FIVE, live, &format!("volumes: [{volumes}]"), files).unwrap()
+    try_apply(live, &format!("volumes: [{volumes}]"), files).unwrap()
 }
 
 fn objects(project: &ConvertedProject) -> Vec<Value> {
@@ -128,7 +133,7 @@ fn a_tracked_directory_of_several_replicas_is_a_copy() {
         ("scale: 1, volumes: [./a:/a]", "writable"),
         ("scale: 2, volumes: [./a:/a:rw]", "writable"),
     ] {
-        assert_eq!(kinds(&try_apply(ClusterLevel::FIVE, &[], keys, "a/b=tracked").unwrap()), expected, "{keys}");
+        assert_eq!(kinds(&try_apply(&[], keys, "a/b=tracked").unwrap()), expected, "{keys}");
     }
 }
 
@@ -168,7 +173,7 @@ fn only_a_change_of_tracked_files_replaces_the_pod() {
 #[test]
 fn a_service_of_an_earlier_version_keeps_running_until_its_files_change() {
     for (volumes, kind) in [("./a:/a", "copy"), ("./a:/a:rw", "writable")] {
-        let old = try_apply(ClusterLevel::FOUR, &[], &format!("volumes: [{volumes}]"), "a/b=tracked").unwrap();
+        let old = try_convert(true, &[], &format!("volumes: [{volumes}]"), "a/b=tracked").unwrap();
         let unchanged = apply(&objects(&old), volumes, "a/b=tracked");
         assert_eq!((kinds(&unchanged).as_str(), template(&unchanged)), (kind, template(&old)));
 
@@ -219,7 +224,7 @@ fn only_a_changed_option_changes_the_kind() {
 fn a_clone_without_ignored_files_does_not_empty_a_copy() {
     let live = objects(&apply(&[], "./certs:/certs:ro", "certs/key=new"));
     for files in ["", "certs/.gitkeep="] {
-        let errors = try_apply(ClusterLevel::FOUR, &live, "volumes: [./certs:/certs:ro]", files).err().unwrap();
+        let errors = try_apply(&live, "volumes: [./certs:/certs:ro]", files).err().unwrap();
         assert!(errors[0].to_string().contains("this checkout is missing"), "{errors:?}");
     }
 }
@@ -252,11 +257,11 @@ fn only_a_chosen_owner_of_a_private_file_replaces_the_pod() {
 #[test]
 fn a_running_service_gets_plain_copies_with_its_next_pod() {
     let keys = "secrets: [{source: key, uid: '70'}]";
-    let old = try_apply(ClusterLevel::THREE, &[], keys, "key=private").unwrap();
-    let unchanged = try_apply(ClusterLevel::FOUR, &objects(&old), keys, "key=private").unwrap();
+    let old = try_convert(true, &[], keys, "key=private").unwrap();
+    let unchanged = try_apply(&objects(&old), keys, "key=private").unwrap();
     assert_eq!(template(&unchanged), template(&old));
 
-    let changed = try_apply(ClusterLevel::FOUR, &objects(&old), &format!("{keys}, tty: true"), "key=private").unwrap();
+    let changed = try_apply(&objects(&old), &format!("{keys}, tty: true"), "key=private").unwrap();
     let changed = template(&changed);
     assert_eq!(changed["metadata"]["annotations"]["copies.compose.copepod.io/mount-0"], r#"{"uid":70}"#);
     assert_eq!(changed["spec"]["volumes"][0]["projected"]["sources"][0]["secret"]["items"][0]["mode"], 0o600);

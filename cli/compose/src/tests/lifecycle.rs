@@ -6,7 +6,7 @@ use super::*;
 
 const PROBE: &str = "/spec/template/spec/containers/0/readinessProbe";
 
-/// Converts the service `web` at level 4, and returns its Deployment. The image `app:1` has a check.
+/// Converts the service `web`, and returns its Deployment. The image `app:1` has a check.
 fn deployment(live: &[Value], keys: &str) -> Value {
     let check = json!({"Test": ["CMD", "ping"], "Interval": 20_000_000_000_u64, "Retries": 7});
     let metadata = ImageMetadata { volumes: Vec::new(), health_check: serde_json::from_value(check).unwrap() };
@@ -19,7 +19,6 @@ fn deployment_with(image_volumes: MetadataByImage, live: &[Value], keys: &str) -
     let project = ComposeProject {
         files: vec![("compose.yaml", text.as_str())],
         directory: "/shop".into(),
-        level: ClusterLevel::FOUR,
         live,
         image_volumes,
         ..ComposeProject::default()
@@ -98,24 +97,15 @@ fn an_apply_keeps_the_host_name_that_a_rollback_left_in_an_old_template() {
 
 #[test]
 fn ulimits_have_a_short_and_a_long_syntax() {
-    let made = deployment(&[], "image: 'app:1', ulimits: {memlock: -1, core: bad, nofile: {soft: 100, hard: 200}}");
+    let made = deployment(&[], "image: 'app:1', ulimits: {memlock: -1, nofile: {soft: 100, hard: 200}}");
     let text = at(&made, "spec.template.metadata.annotations")["ulimits.compose.copepod.io/web"].as_str().unwrap();
     let expected = json!({"memlock": {"soft": u64::MAX, "hard": u64::MAX}, "nofile": {"soft": 100, "hard": 200}});
     assert_eq!(serde_json::from_str::<Value>(text).unwrap(), expected);
 }
 
 #[test]
-fn ulimits_that_cannot_apply_get_one_warning() {
-    for (limits, expected) in [
-        ("{nofile: {soft: -1, hard: 1}}", "exceeds the hard limit"),
-        ("{nofile: {hard: 1}}", "soft is missing"),
-        ("{nofile: many}", "-1 for no limit"),
-        ("[nofile=1]", "expected a mapping"),
-        ("{files: 1}", "unknown ulimit"),
-        ("{memlock: -1}", "cluster level 4"),
-    ] {
-        let all = web(&format!("ulimits: {limits}"), "");
-        assert_eq!(all["warnings"].as_array().map(Vec::len), Some(1), "{limits}: {all}");
-        assert!(all["warnings"].to_string().contains(expected), "{limits}: {all}");
-    }
+fn portable_objects_get_one_warning_for_their_ulimits() {
+    let warning =
+        "compose.yaml:2: ulimits: this setting is ignored, because it needs `copepod apply` and a Copepod cluster";
+    assert_eq!(web("ulimits: {memlock: -1, nofile: 100}", "")["warnings"], json!([warning]));
 }

@@ -5,10 +5,15 @@ use copepod_api::compose::machine::MachineTie;
 use super::*;
 
 /// Returns the Deployment of a service with these keys, or null, and all warnings or errors.
-fn deployment(level: ClusterLevel, live: &[Value], keys: &str) -> (Value, String) {
+fn deployment(live: &[Value], keys: &str) -> (Value, String) {
+    deployment_with(false, live, keys)
+}
+
+/// A portable Deployment has the form of one that has run since before the `level` annotation.
+fn deployment_with(is_portable: bool, live: &[Value], keys: &str) -> (Value, String) {
     let text = format!("services: {{web: {{image: web, {keys}}}}}");
     let files = vec![("compose.yaml", text.as_str())];
-    let project = ComposeProject { files, directory: "/shop".into(), level, live, ..ComposeProject::default() };
+    let project = ComposeProject { files, directory: "/shop".into(), is_portable, live, ..ComposeProject::default() };
     let (objects, messages) = match convert(&project, &Files(BTreeMap::new())) {
         Ok(converted) => (converted.objects, converted.warnings),
         Err(errors) => (Vec::new(), errors),
@@ -26,7 +31,7 @@ fn a_device_has_a_source_a_target_and_permissions() {
         ("'/dev/dri:/dev/gpu:rw'", "/dev/gpu", "rw"),
         ("{source: /dev/dri, target: /dev/gpu}", "/dev/gpu", "rwm"),
     ] {
-        let (made, messages) = deployment(ClusterLevel::FOUR, &[], &format!("devices: [{device}]"));
+        let (made, messages) = deployment(&[], &format!("devices: [{device}]"));
         let spec = &made["spec"]["template"]["spec"];
         let name = format!("compose-device-{permissions}-0");
 
@@ -45,7 +50,7 @@ fn what_no_node_could_do_is_refused() {
         ("sysctls: [net.ipv4.ip_forward=1], network_mode: host", "/etc/sysctl.d"),
         ("extra_hosts: ['a b:host-gateway']", "a host name"),
     ] {
-        let (made, messages) = deployment(ClusterLevel::FOUR, &[], keys);
+        let (made, messages) = deployment(&[], keys);
         assert!(made.is_null() && messages.contains(expected), "{keys}: {messages}");
     }
 }
@@ -60,7 +65,7 @@ fn only_what_differs_between_machines_is_a_tie() {
         ("extra_hosts: ['host.docker.internal:host-gateway']", Some(MachineTie::HostGateway)),
         ("ports: ['80:80'], volumes: ['/etc/localtime:/etc/localtime'], devices: [/dev/net/tun]", None),
     ] {
-        let (made, messages) = deployment(ClusterLevel::FOUR, &[], keys);
+        let (made, messages) = deployment(&[], keys);
         assert!(made.is_object(), "{messages}");
         assert_eq!(MachineTie::of(&made["spec"]["template"]), Vec::from_iter(expected), "{keys}");
     }
@@ -69,16 +74,16 @@ fn only_what_differs_between_machines_is_a_tie() {
 #[test]
 fn an_upgrade_alone_restarts_no_service_but_a_change_brings_its_devices() {
     let keys = "devices: [/dev/dri], extra_hosts: ['host:host-gateway']";
-    let old = [deployment(ClusterLevel::default(), &[], keys).0];
-    let (unchanged, messages) = deployment(ClusterLevel::FOUR, &old, keys);
+    let old = [deployment_with(true, &[], keys).0];
+    let (unchanged, messages) = deployment(&old, keys);
     assert_eq!(unchanged["spec"], old[0]["spec"]);
     assert!(messages.contains("next change"), "{messages}");
 
-    let (changed, _) = deployment(ClusterLevel::FOUR, &old, &format!("{keys}, environment: [A=1]"));
+    let (changed, _) = deployment(&old, &format!("{keys}, environment: [A=1]"));
     assert_eq!(MachineTie::of(&changed["spec"]["template"]).len(), 2);
 
-    let new = [deployment(ClusterLevel::FOUR, &[], "").0];
-    let (added, _) = deployment(ClusterLevel::FOUR, &new, keys);
+    let new = [deployment(&[], "").0];
+    let (added, _) = deployment(&new, keys);
     assert_eq!(MachineTie::of(&added["spec"]["template"]).len(), 2);
 }
 
@@ -101,7 +106,7 @@ fn each_way_to_ask_for_gpus_selects_them() {
         (reserved("device_ids: ['0', GPU-3a]"), ["2", "0,GPU-3a"]),
         (reserved("driver: cdi, device_ids: [nvidia.com/gpu=all]"), ["1", "all"]),
     ] {
-        let (made, messages) = deployment(ClusterLevel::FIVE, &[], &keys);
+        let (made, messages) = deployment(&[], &keys);
         assert_eq!((gpus(&made), messages.as_str()), (json!(expected), ""), "{keys}");
     }
 
@@ -111,7 +116,7 @@ fn each_way_to_ask_for_gpus_selects_them() {
         ("device_ids: ['']", "the index or the UUID"),
         ("count: 1000000", "the number of GPUs"),
     ] {
-        let (made, messages) = deployment(ClusterLevel::FIVE, &[], &reserved(device));
+        let (made, messages) = deployment(&[], &reserved(device));
         assert!(made.is_null() && messages.contains(expected), "{device}: {messages}");
     }
 }
@@ -119,11 +124,11 @@ fn each_way_to_ask_for_gpus_selects_them() {
 #[test]
 fn an_upgrade_alone_restarts_no_service_with_a_gpu() {
     for keys in ["gpus: all", "gpus: [{device_ids: ['0', '1']}]", "runtime: nvidia"] {
-        let old = [deployment(ClusterLevel::FOUR, &[], keys).0];
-        assert_eq!(deployment(ClusterLevel::FIVE, &old, keys).0["spec"], old[0]["spec"], "{keys}");
+        let old = [deployment_with(true, &[], keys).0];
+        assert_eq!(deployment(&old, keys).0["spec"], old[0]["spec"], "{keys}");
 
-        let changed = [deployment(ClusterLevel::FIVE, &old, &format!("{keys}, environment: [A=1]")).0];
+        let changed = [deployment(&old, &format!("{keys}, environment: [A=1]")).0];
         assert!(gpus(&changed[0])[1].is_string(), "{keys}");
-        assert_eq!(gpus(&deployment(ClusterLevel::FIVE, &changed, "gpus: [{device_ids: ['3']}]").0), json!(["1", "3"]));
+        assert_eq!(gpus(&deployment(&changed, "gpus: [{device_ids: ['3']}]").0), json!(["1", "3"]));
     }
 }

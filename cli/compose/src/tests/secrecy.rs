@@ -7,8 +7,7 @@ fn objects(file: &str, password: &str, salt: Option<&str>, live: &[Value]) -> Ve
     let env = format!("P={password}");
     let host = Files([("/shop/.env".into(), env.as_str())].into());
     let files = vec![("compose.yaml", file)];
-    let level = copepod_api::ClusterLevel::FOUR;
-    let project = ComposeProject { files, directory: "/shop".into(), level, salt, live, ..ComposeProject::default() };
+    let project = ComposeProject { files, directory: "/shop".into(), salt, live, ..ComposeProject::default() };
     convert(&project, &host).unwrap().objects.into_iter().map(|made| made.object).collect()
 }
 
@@ -91,7 +90,7 @@ fn an_outer_shell_assembles_the_arguments_of_a_probe() {
 }
 
 #[test]
-fn below_level_four_a_probe_without_a_shell_keeps_its_value_with_a_warning() {
+fn a_portable_probe_without_a_shell_keeps_its_value_with_a_warning() {
     let all = web("healthcheck: {test: [CMD, ping, $SET]}", "");
     assert_eq!(container(&all)["readinessProbe"]["exec"]["command"], json!(["ping", "set"]));
     assert_eq!(

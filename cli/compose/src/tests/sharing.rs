@@ -12,7 +12,7 @@ fn an_alias_joins_only_its_network() {
     let file = "services: {web: {image: web, networks: {default: , edge: {aliases: [front]}}}}\n\
                 networks: {edge: {external: true, name: proxy_net}}";
     let files = vec![("compose.yaml", file)];
-    let project = ComposeProject { files, directory: "/shop".into(), level: ClusterLevel::FOUR, ..Default::default() };
+    let project = ComposeProject { files, directory: "/shop".into(), ..Default::default() };
     let converted = convert(&project, &Files(BTreeMap::new())).unwrap();
     assert_eq!(converted.warnings, []);
 
@@ -63,7 +63,6 @@ fn one_warning_reports_what_is_lost() {
         ("volumes: ['/var/lib/docker/:/docker:ro']", "finds no containers", "named volume"),
         ("volumes: ['/var/lib/docker/volumes/old/_data:/data']", "not in backups", "finds no containers"),
         ("depends_on: {db: {condition: service_started, restart: true}}", "rollout restart", "not supported"),
-        ("depends_on: {db: {condition: service_started, restart: always}}", "rollout restart", "not supported"),
         ("networks: {default: {ipv4_address: 192.0.2.2, ipv6_address: 'fd00::2'}}", "ipv4_address", "ipv6_address"),
         ("networks: {default: {ipv6_address: 'fd00::2'}}", "ipv6_address", "ipv4_address"),
     ] {

@@ -7,7 +7,6 @@
 use std::path::{Path, PathBuf};
 
 use copepod_api::{
-    ClusterLevel,
     compose::pod_template,
     json::{find_text, list_at, text_at},
 };
@@ -78,7 +77,7 @@ impl<'a> ProjectBind<'a> {
             BindStorage::Within(_) => false,
         };
         is_new
-            && project.options.level >= ClusterLevel::FIVE
+            && !project.options.is_portable
             && !self.is_marked_writable
             && project.binds.iter().all(|inner| inner.below(self).is_none() || inner.is_marked_read_only)
             && !self.is_file(project)
@@ -131,9 +130,9 @@ impl<'a> ProjectBind<'a> {
         !live_mounts(project, &self.mirror_name(project)).is_empty()
     }
 
-    /// Below cluster level 5, a release cannot update the tracked files in a PVC, so all tracked paths are copies.
+    /// Only a release can update the tracked files in a PVC, so all tracked paths of portable objects are copies.
     fn is_copy_by_default(&self, project: &Project) -> bool {
-        let needs_copy = project.options.level < ClusterLevel::FIVE
+        let needs_copy = project.options.is_portable
             || project.host.is_file(&self.path)
             || self.has_only_replicas
             || self.has_replicated_writer;

@@ -2,7 +2,6 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
-    ClusterLevel,
     compose::tracked_files::{
         FileVersions, TRACKED_ANNOTATION_PREFIX, TRACKED_BYTES_MAX, TRACKED_KEY, TRACKED_PARTS_MAX, TrackedFiles,
     },
@@ -32,7 +31,7 @@ pub(in crate::convert) struct TrackedClaim {
 
 /// Adds the Secrets with the tracked files of a PVC, unless another mount has done so.
 pub(in crate::convert) fn add(project: &mut Project, at: &YamlNode, bind: &BindClaim) -> Checked {
-    if project.options.level < ClusterLevel::FIVE || project.tracked.contains_key(bind.name) {
+    if project.options.is_portable || project.tracked.contains_key(bind.name) {
         return Ok(());
     }
 
