@@ -8,7 +8,7 @@ pub mod variables;
 use std::{collections::BTreeSet, path::Path, rc::Rc};
 
 use copepod_api::{
-    ClusterLevel, CollectMap,
+    CollectMap,
     compose::{PROJECT_LABEL, pod_template},
 };
 use copepod_compose::{
@@ -21,7 +21,6 @@ use self::{
     recording::ProjectRecording,
     stored::StoredProject,
     variables::{
-        containers::containers,
         edit::{EditedProject, VariableEdit},
         judgement::{RunningVariables, judge},
         local_inputs,
@@ -169,9 +168,9 @@ impl ProjectInput {
         }
 
         let image_volumes = image_volumes.clone();
-        let level = self.stored.level;
+        let is_portable = !self.stored.is_on_copepod;
         let project =
-            ComposeProject { builds, level, pruned_set, live, image_volumes, salt, ..self.recording.described() };
+            ComposeProject { builds, is_portable, pruned_set, live, image_volumes, salt, ..self.recording.described() };
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {
             _ if is_lenient => HostPurpose::Names,
@@ -200,20 +199,12 @@ impl ProjectInput {
             with_notes(errors.iter().map(|error| ProjectError::new(error.to_string())).collect(), &warnings)
         })?;
         report.warnings.extend(host.warnings());
-
-        let objects: Vec<Value> = converted.objects.iter().map(|it| it.object.clone()).collect();
-        let next = containers(&self.stored.name, &objects);
-        report.add_secret_changes(&self.stored.released_containers, &next);
-        if level < ClusterLevel::FOUR {
-            let running = containers(&self.stored.name, live);
-            report.add_manual_overrides(&self.stored, &running, &next, self.edited.as_ref());
-        }
         Ok((converted, host.into_recording(), report))
     }
 
     /// Returns the Secrets that the project's workloads use now, or would use after an apply.
     pub fn secret_names(&self, live: &[Value]) -> BTreeSet<String> {
-        let project = ComposeProject { live, level: self.stored.level, ..self.recording.described() };
+        let project = ComposeProject { live, is_portable: !self.stored.is_on_copepod, ..self.recording.described() };
         let host = ProjectHost::new(self.machine(), &self.stored, &self.recording, HostPurpose::Names);
         let converted = copepod_compose::convert(&project, &host);
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Kind, Resource, StatusResult,
+    Kind, Resource, StatusResult,
     compose::lifecycle::ImageMetadata,
     projects::ObjectOwner,
     pulled_images::ImageChoice,
@@ -24,7 +24,7 @@ pub type ProjectHistories = BTreeMap<String, ReleaseHistory>;
 /// In the answers about the cluster, `None` means that the user may not read it.
 #[derive(Default)]
 pub struct ProjectFacts {
-    /// This is `None` if the server has no transactions.
+    /// This is `None` for Kubernetes, which has neither transactions nor releases.
     pub limits: Option<ServerLimits>,
     /// Random text for Secrets that have no salt yet.
     pub salt: String,
@@ -92,10 +92,6 @@ pub enum PathKind {
 }
 
 impl ProjectFacts {
-    pub fn level(&self) -> ClusterLevel {
-        self.limits.as_ref().map(|limits| limits.level).unwrap_or_default()
-    }
-
     /// Returns `None` if the server or the user's roles allow no release.
     pub fn histories(&self, namespace: &str) -> Decided<Option<&ProjectHistories>> {
         self.releases_of(namespace, None)
@@ -127,7 +123,7 @@ impl ProjectFacts {
     }
 
     fn releases_of(&self, namespace: &str, project: Option<&str>) -> Decided<Option<&ProjectHistories>> {
-        if !self.limits.as_ref().is_some_and(|limits| limits.keeps_releases) {
+        if self.limits.is_none() {
             return Ok(None);
         }
         Ok(self.releases.get((namespace.to_owned(), project.map(str::to_owned)))?.as_ref())

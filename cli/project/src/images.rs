@@ -6,7 +6,7 @@ pub mod pushes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, CollectMap,
+    CollectMap,
     compose::pod_template,
     images::{change_images, template_mut},
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
@@ -51,14 +51,15 @@ impl ImageDigests {
         let objects = objects.inspect(|object| digests.not_pulled.extend(warning_if_not_pulled(object, refresh)));
         let objects: Vec<Value> = objects.filter_map(|object| excerpt(&object)).collect();
         let has_workloads = objects.iter().any(|object| !pod_template(object).is_null());
-        let pins_tags = has_workloads && facts.level() >= ClusterLevel::FOUR;
 
-        let Some(order) = order.filter(|_| pins_tags) else {
-            let problem = match order {
-                _ if refresh != TagRefresh::All => return Ok(digests),
-                _ if !has_workloads => "--pull needs a Deployment, StatefulSet, DaemonSet, Job or CronJob",
-                None if pins_tags => NEEDS_RELEASE,
-                _ => "--pull needs cluster level 4; upgrade the cluster first",
+        let Some(order) = order.filter(|_| has_workloads) else {
+            if refresh != TagRefresh::All {
+                return Ok(digests);
+            }
+            let problem = if has_workloads {
+                NEEDS_RELEASE
+            } else {
+                "--pull needs a Deployment, StatefulSet, DaemonSet, Job or CronJob"
             };
             return Err(ProjectError::new(problem).into());
         };

@@ -2,14 +2,18 @@
 
 pub(crate) mod conversion;
 mod external_volumes;
+mod inline_values;
 pub mod rollback;
 mod salts;
 pub mod variables;
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use copepod_api::{
-    ClusterLevel, Resource,
+    Resource,
     json::text_at,
     projects::ApplySetName,
     pulled_images::TagRefresh,
@@ -71,6 +75,8 @@ pub struct DeployPlan {
     pub warnings: Vec<String>,
     pub variables: VariableReport,
     pub images: ImageDigests,
+    /// The live objects that are known to contain no value of a variable, by kind and name.
+    pub without_values: BTreeSet<(String, String)>,
 }
 
 impl DeployIntent {
@@ -97,7 +103,7 @@ impl DeployPlan {
 pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<DeployPlan> {
     let mut plan = DeployPlan { manifests: checkout.manifests.clone(), ..DeployPlan::default() };
     manifest::sort(&mut plan.manifests);
-    plan.request = base_request(intent, checkout, facts)?;
+    plan.request = base_request(intent, checkout)?;
 
     // Git is asked together with the registry, whose answers take longest.
     let directory = checkout.compose.first().map_or(checkout.paths.directory.as_deref(), |it| it.directory());
@@ -167,11 +173,7 @@ fn apply_set(intent: &DeployIntent, checkout: &ProjectCheckout) -> Option<String
 }
 
 /// Returns the fields of the request that the command line gives.
-fn base_request(
-    intent: &DeployIntent,
-    checkout: &ProjectCheckout,
-    facts: &ProjectFacts,
-) -> Decided<ApplyRequest<ObjectManifest>> {
+fn base_request(intent: &DeployIntent, checkout: &ProjectCheckout) -> Decided<ApplyRequest<ObjectManifest>> {
     let set = apply_set(intent, checkout);
     if intent.prunes && set.is_none() {
         let error = "--prune requires an apply set name, because the manifests are not one directory or file";
@@ -183,9 +185,9 @@ fn base_request(
     Ok(ApplyRequest {
         force: intent.force,
         purpose: Some(TxnPurpose::Apply(intent.set.clone().unwrap_or_else(|| checkout.paths.name()).into())),
-        cause: (facts.level() >= ClusterLevel::FIVE).then_some(ApplyCause::Files),
+        cause: Some(ApplyCause::Files),
         set,
-        set_source: (is_name && facts.level() >= ClusterLevel::FOUR).then(|| checkout.paths.name_with_depth()),
+        set_source: is_name.then(|| checkout.paths.name_with_depth()),
         prune: intent.prunes.then(|| PruneRequest { keep: Vec::new(), all: intent.set.is_some() }),
         ..ApplyRequest::default()
     })
@@ -263,6 +265,7 @@ fn plan_compose(
     }
 
     plan.notices = notices;
+    plan.without_values = inline_values::objects_without(&live);
     plan.warnings = [warnings, of_images.unwrap_or_default()].concat();
     // Without all workloads, nobody knows what the others still use.
     if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs", "cronjobs"].contains(plural)) {

@@ -135,10 +135,6 @@ impl<'a> ProjectHost<'a> {
                 !stored.contains_key(name) && (is_whole || fills_reference)
             });
             *text = entries.into_iter().map(|(_, lines)| lines).collect();
-
-            // A client of 0.3.0 does not read stored env files. These lines keep it from dropping their values.
-            let own = self.variables.files.values.get(&file).filter(|_| is_whole);
-            text.extend(own.into_iter().flatten().map(|(name, value)| env_file_line(name, value)));
         }
         recording
     }
@@ -274,10 +270,6 @@ impl ComposeHost for ProjectHost<'_> {
     }
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
-        if usage == EnvFileUse::Service && !matches!(self.purpose, HostPurpose::Names) {
-            self.variables.check_readable(&self.stored_name(path))?;
-        }
-
         let key = self.recording.borrow().key(path);
         let text = match (self.machine.env_file(path, usage)?, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,

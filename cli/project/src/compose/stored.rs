@@ -1,19 +1,12 @@
 //! What the cluster knows of a Compose project: its variables, and what its live release was made from.
 
 use copepod_api::{
-    ClusterLevel,
     releases::{Release, ReleaseHistory, content::ReleaseContent},
     resource::SECRETS,
 };
 use serde::Deserialize;
 
-use super::{
-    recording::ProjectRecording,
-    variables::{
-        containers::{ContainersByService, containers},
-        stored::{StoredVariables, needs_access},
-    },
-};
+use super::{recording::ProjectRecording, variables::stored::StoredVariables};
 use crate::{
     Decided, ProjectError,
     error::reading,
@@ -30,9 +23,9 @@ pub struct StoredProject {
     pub variables: StoredVariables,
     /// The variables that the live release was made with.
     pub released_variables: StoredVariables,
-    pub released_containers: ContainersByService,
     pub recording: Option<ProjectRecording>,
-    pub level: ClusterLevel,
+    /// This is false without a cluster, and for a Kubernetes cluster.
+    pub is_on_copepod: bool,
 }
 
 impl StoredProject {
@@ -40,9 +33,7 @@ impl StoredProject {
         let mut project =
             StoredProject { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };
         project.history = facts.history(namespace, name)?;
-        if let Some(limits) = facts.limits.as_ref().filter(|limits| limits.keeps_releases) {
-            project.level = limits.level;
-        }
+        project.is_on_copepod = facts.limits.is_some();
 
         let variables = read_variables(namespace, name, facts);
         let live = project.live().cloned();
@@ -52,23 +43,19 @@ impl StoredProject {
             project.set_released(content)?;
         }
 
-        let [values_name, files_name] = StoredVariables::secret_names(name);
+        let [values_name, _] = StoredVariables::secret_names(name);
         let released: Vec<&String> = live.iter().flat_map(|live| &live.spec.objects).map(|it| &it.name).collect();
         project.variables = match variables {
             Err(error) if error.is_forbidden() && !released.contains(&&values_name) => StoredVariables::default(),
             variables => variables?,
         };
-        if project.variables.has_unknown_files() && released.contains(&&files_name) {
-            return Err(ProjectError::new(needs_access(&format!("project {name}"), &files_name)).into());
-        }
         Ok(project)
     }
 
-    /// Takes the source, variables and containers from the content of a release.
+    /// Takes the source and variables from the content of a release.
     pub(crate) fn set_released(&mut self, content: &ReleaseContent) -> Result<(), ProjectError> {
         self.recording = Option::deserialize(&content.source).map_err(reading("the source of a release"))?;
         self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
-        self.released_containers = containers(&self.name, &content.manifests);
         Ok(())
     }
 
@@ -90,8 +77,14 @@ pub fn read_variables(namespace: &str, project: &str, facts: &ProjectFacts) -> D
     for (response, is_of_files) in responses.into_iter().zip([false, true]) {
         match response {
             Err(status) if status.code() == 404 => (),
+            // A project without the first Secret has no variables at all.
+            Err(status) if status.code() == 403 && is_of_files && secrets.is_empty() => (),
             Err(status) if status.code() == 403 && is_of_files => {
-                return Ok(StoredVariables::from_outline(project, &secrets)?);
+                let error = ProjectError::new(format!(
+                    "project {project} needs the Secret {}, which you may not read",
+                    names[1]
+                ));
+                return Err(error.hint("have get and patch on it added to your role").into());
             }
             secret => secrets.push(secret.as_ref()?.clone()),
         }

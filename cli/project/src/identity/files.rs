@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use copepod_api::{
-    ClusterLevel,
     projects::{ApplySetName, ObjectOwner},
     releases::ReleaseHistory,
 };
@@ -29,9 +28,6 @@ const EXAMINED_MAX: usize = 64;
 /// Returns `None` if these manifests cannot be a release, which is all that such a project consists of.
 pub(super) fn of_single_files(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decided<Option<ProjectIdentity>> {
     let manifests = clues.manifests;
-    if facts.level() < ClusterLevel::FOUR {
-        return Ok(None);
-    }
     let Some(histories) = manifest::histories(manifests, facts)? else { return Ok(None) };
     if let Some(project) = manifests.iter().find_map(|manifest| manifest.compose_project.as_ref()) {
         return Ok(Some(ProjectIdentity::new(ApplySetName(project).project(), ProjectBasis::Stated)));

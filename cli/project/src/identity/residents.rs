@@ -182,7 +182,7 @@ pub(super) fn of_namespace(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> De
         return Ok(Some(ProjectIdentity { project: project.clone(), basis: ProjectBasis::Only, doubt }));
     }
 
-    let error = if facts.limits.as_ref().is_some_and(|it| it.keeps_releases) && facts.histories(namespace)?.is_none() {
+    let error = if facts.limits.is_some() && facts.histories(namespace)?.is_none() {
         ProjectError::new(format!("there is no Compose file here, and you may not list the releases in {namespace}"))
     } else if released.is_empty() {
         ProjectError::new(format!("there is no Compose file here, and namespace {namespace} has no releases"))

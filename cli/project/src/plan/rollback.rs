@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel,
     compose::{pod_template, tracked_files::TRACKED_ANNOTATION_PREFIX},
     json::map_at,
     pulled_images::{self, TagRefresh},
@@ -36,11 +35,6 @@ use crate::{
 /// Plans a rollback to the files and images of `target`, with the current variables.
 pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<DeployPlan> {
     let refusal = |why: String| ProjectError::new(format!("cannot keep the variables, because {why}"));
-    if facts.level() < ClusterLevel::FIVE {
-        let hint = "upgrade the cluster to 0.5.0 and finalize the upgrade, or roll back and set the variables again";
-        return Err(refusal("that requires cluster level 5".to_owned()).hint(hint).into());
-    }
-
     let title = target.title();
     let Some(replay) = ReleaseReplay::read(target, facts)? else {
         let why = format!("{title} or the live release has no recorded Compose file that you may read");
@@ -89,9 +83,7 @@ pub fn reverted_variables(target: &Release, facts: &ProjectFacts) -> Decided<Vec
     let restored = &replay.restored.released_variables;
 
     let mut names = current.differing_from(restored);
-    if current.forbidden_secret.is_none() {
-        names.extend(restored.differing_from(current));
-    }
+    names.extend(restored.differing_from(current));
 
     // Only the services show the values that came from a shell or a local file.
     let running = RunningVariables { released: replay.before, ..RunningVariables::default() };

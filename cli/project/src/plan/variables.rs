@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    ClusterLevel, CollectMap,
-    projects::ObjectOwner,
+    CollectMap,
     pulled_images::TagRefresh,
     request::TxnPurpose,
     transactions::{ApplyCause, VARIABLES_SOURCE_PREFIX},
@@ -17,9 +16,8 @@ use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
     compose::{ProjectInput, stored::StoredProject, variables::edit::VariableEdit},
-    facts::{LiveOwner, ProjectFacts},
+    facts::ProjectFacts,
     images::pushes,
-    manifest::ObjectManifest,
 };
 
 /// So many names are in the note of a release.
@@ -42,12 +40,11 @@ pub fn plan_variables(
     }
 
     let stored = StoredProject::read(namespace, project, facts)?;
-    let (edited, mut warnings) = ProjectInput::edited(stored, edit, checkout)?;
+    let (edited, warnings) = ProjectInput::edited(stored, edit, checkout)?;
     let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
         return only_store(&edited.stored, warnings);
     };
 
-    let unreported_edits = if edited.stored.level < ClusterLevel::FOUR { &live.status.changed[..] } else { &[] };
     let intent = DeployIntent {
         namespace: namespace.to_owned(),
         fixed_images: pushes::pins(live.spec.images()),
@@ -59,22 +56,7 @@ pub fn plan_variables(
         order.commit = live.spec.commit;
         order.note = note(&edit.entries().collect_map());
         plan.request.purpose = Some(TxnPurpose::Apply(format!("{VARIABLES_SOURCE_PREFIX}{})", order.note).into()));
-        plan.request.cause = plan.request.cause.and(Some(ApplyCause::Variables));
-    }
-
-    // A server of 0.3.0 overwrites manual edits only by force, and does not report them. Force must not take an object
-    // from another project.
-    if !unreported_edits.is_empty() {
-        let owners = facts.owners.get_all(plan.manifests.iter().map(ObjectManifest::address))?;
-        let allowed =
-            [LiveOwner::Absent, LiveOwner::Nobody, LiveOwner::Project(ObjectOwner::Compose(project.to_owned()))];
-        plan.request.force = owners.into_iter().all(|owner| allowed.contains(owner));
-    }
-    for workload in unreported_edits {
-        warnings.push(format!(
-            "{workload} was changed outside a release; the Compose file of release {} overwrites the fields that it sets",
-            live.spec.number
-        ));
+        plan.request.cause = Some(ApplyCause::Variables);
     }
 
     // The warnings about the Compose file are those of the last apply, which has shown them.

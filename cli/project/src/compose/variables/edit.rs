@@ -9,7 +9,7 @@ use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService};
 
 use super::{
     judgement::{image_variables, references},
-    stored::{DOT_ENV, StoredVariables, VariableValues, needs_access},
+    stored::{DOT_ENV, StoredVariables, VariableValues},
 };
 use crate::{ProjectError, compose::recording::ProjectRecording};
 
@@ -43,8 +43,6 @@ impl VariableEdit {
 impl EditedProject<'_> {
     /// Makes an edit, and returns its warnings.
     pub fn apply(mut self, edit: &VariableEdit) -> Result<Vec<String>, ProjectError> {
-        let files_before = self.stored.files.clone();
-
         let mut warnings = Vec::new();
         for (path, values) in &edit.files {
             warnings.extend(self.store_file(path, values)?);
@@ -55,12 +53,6 @@ impl EditedProject<'_> {
                 Some(value) => self.set(name, value),
                 None => warnings.extend(self.unset(name)?),
             }
-        }
-
-        if let Some(secret) = &self.stored.forbidden_secret
-            && self.stored.files != files_before
-        {
-            return Err(ProjectError::new(needs_access("this change", secret)));
         }
         Ok(warnings)
     }

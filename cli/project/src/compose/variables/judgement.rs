@@ -127,8 +127,7 @@ impl RunningVariables {
         let mut others = containers(project, live);
         others.retain(|service, _| !released.contains_key(service));
 
-        let long_running =
-            others.iter().filter(|(_, it)| it.workload.is_some()).map(|(name, _)| name.clone()).collect();
+        let long_running = others.iter().filter(|(_, it)| !it.is_of_job).map(|(name, _)| name.clone()).collect();
         let unrecorded = others.into_iter().map(|(service, container)| (service, container.secret)).collect_map();
         RunningVariables { released, unrecorded, long_running }
     }
@@ -213,7 +212,7 @@ fn changes(old: &ServiceVariables, new: &ServiceVariables) -> BTreeMap<String, V
     changes
 }
 
-pub fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {
+fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {
     match (old, new) {
         _ if old == new => None,
         (None, _) => Some(VariableChange::Added),

@@ -40,7 +40,7 @@ impl VariableMerge<'_> {
     pub fn run(&self) -> (ProjectRecording, BTreeSet<String>) {
         let mut source = self.older.recording.clone();
 
-        // A recording has copies of the values that were stored at that time.
+        // A stored recording may have copies of the values that were stored at that time.
         for (path, text) in &mut source.env_files {
             let stored = self.older.stored.of_file(&self.older.recording.file_key(path));
             *text = lines_where(text, |name| !stored.contains_key(name));

@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::{
-    containers::ContainersByService,
-    judgement::{RunningVariables, VariableJudgement, compare},
-};
+use super::judgement::{RunningVariables, VariableJudgement};
 use crate::{
     ProjectError,
     compose::{recording::ProjectRecording, stored::StoredProject},
@@ -120,60 +117,6 @@ impl VariableReport {
     /// Returns the changes for scripts, such as `{"web": {"DEBUG": "removed"}}`.
     pub fn to_json(&self) -> Value {
         json!(self.judgement.changes)
-    }
-
-    /// Adds the changes that only the Secrets show. A client of 0.3.0 ignores stored env files, so its release differs
-    /// from what this client makes of the same source.
-    pub fn add_secret_changes(&mut self, released: &ContainersByService, next: &ContainersByService) {
-        for (service, new) in next {
-            let Some(old) = released.get(service) else { continue };
-
-            let names = old.secret.keys().chain(new.secret.keys());
-            for name in names.filter(|name| !old.env.contains_key(*name) && !new.env.contains_key(*name)) {
-                let change =
-                    compare(old.secret.get(name).map(String::as_str), new.secret.get(name).map(String::as_str));
-                if let Some(change) = change {
-                    self.judgement.changes.entry(service.clone()).or_default().insert(name.clone(), change);
-                }
-            }
-        }
-        self.changes = self.judgement.change_lines();
-    }
-
-    /// Reports the entries that a manual edit has added to `env`, and that hide a value of the service's Secret.
-    /// From cluster level 4 on, the server removes them instead.
-    pub fn add_manual_overrides(
-        &mut self,
-        project: &StoredProject,
-        live: &ContainersByService,
-        next: &ContainersByService,
-        edited: Option<&EditedVariables>,
-    ) {
-        for (service, running) in live {
-            let Some(workload) = &running.workload else { continue };
-            let Some((old, new)) = project.released_containers.get(service).zip(next.get(service)) else { continue };
-
-            for (name, value) in &running.env {
-                let is_manual = !old.env.contains_key(name) && !new.env.contains_key(name);
-                let is_in_secret = old.secret.contains_key(name) || new.secret.contains_key(name);
-                if !is_manual || !is_in_secret {
-                    continue;
-                }
-
-                self.warnings.push(format!(
-                    "a manual edit overrides {name} in service {service}; `kubectl set env {workload} {name}- -n {}` \
-                     removes that edit",
-                    project.namespace
-                ));
-
-                let wanted = new.secret.get(name);
-                let is_edited = edited.is_some_and(|it| it.contains_key(name) || old.secret.get(name) != wanted);
-                let has_wanted_value = wanted.is_some() && value.as_ref() == wanted;
-                if is_edited && !has_wanted_value && !self.unreached.contains(service) {
-                    self.unreached.push(service.clone());
-                }
-            }
-        }
     }
 
     fn of(judgement: VariableJudgement) -> VariableReport {

@@ -1,16 +1,10 @@
 //! The variables and env files that the cluster keeps for a project, and the two Secrets that hold them.
 //!
-//! A client of 0.3.0 gives every key of the first Secret to every service with an `env_file`. So the values of a
-//! service's own env file are in a second Secret, which that client does not read. A role that was written for
-//! 0.3.0 may not allow reading it either, so the first Secret has an outline of it: the names without their values.
+//! The first Secret has the project's variables. The second has the values that belong to one env file alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{
-    FromJson,
-    json::{set_field, text_at},
-    releases::VARIABLES_PREFIX,
-};
+use copepod_api::{FromJson, json::text_at, releases::VARIABLES_PREFIX};
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -24,15 +18,11 @@ pub const DOT_ENV: &str = ".env";
 /// The only key of the second Secret, which is the version of its format.
 const FILES_KEY: &str = "v1";
 
-const OUTLINE_ANNOTATION: &str = "compose.copepod.io/env-files";
-
 #[derive(Clone, Default)]
 pub struct StoredVariables {
     /// The project's variables, which fill `${NAME}`.
     pub values: VariableValues,
     pub files: StoredEnvFiles,
-    /// The name of the second Secret, if the user may not read it. `files` is then only its outline.
-    pub forbidden_secret: Option<String>,
     /// Whether each Secret exists. One that exists is applied even when it has become empty.
     existing: [bool; 2],
 }
@@ -69,38 +59,6 @@ impl StoredVariables {
         Ok(stored)
     }
 
-    /// Reads the first Secret among `objects`, for a user who may not read the second.
-    pub fn from_outline(project: &str, objects: &[Value]) -> Result<StoredVariables, ProjectError> {
-        let [values_name, files_name] = Self::secret_names(project);
-        let mut stored = Self::from_objects(project, objects)?;
-
-        if let Some(secret) = find_secret(objects, &values_name)
-            && let Some(outline) = secret["metadata"]["annotations"][OUTLINE_ANNOTATION].as_str()
-        {
-            stored.files =
-                serde_json::from_str(outline).map_err(reading(format_args!("the stored env files of {project}")))?;
-            stored.existing = [true, true];
-        }
-        stored.forbidden_secret = Some(files_name);
-        Ok(stored)
-    }
-
-    /// Returns whether neither the second Secret nor its outline is available. A client of 0.3.0 removes the outline.
-    pub fn has_unknown_files(&self) -> bool {
-        let [_, has_files] = self.existing;
-        self.forbidden_secret.is_some() && !has_files
-    }
-
-    /// Fails if an env file has stored values that the user may not read.
-    pub fn check_readable(&self, file: &str) -> Result<(), String> {
-        if let Some(secret) = &self.forbidden_secret
-            && self.files.values.get(file).is_some_and(|values| !values.is_empty())
-        {
-            return Err(needs_access(&format!("the stored env file {file}"), secret));
-        }
-        Ok(())
-    }
-
     /// Returns the manifests of the Secrets. They are part of each release, so a rollback restores them.
     pub fn to_secrets(&self, project: &str) -> Vec<Value> {
         let [values_name, files_name] = Self::secret_names(project);
@@ -109,13 +67,9 @@ impl StoredVariables {
 
         let mut secrets = Vec::new();
         if has_values || !self.is_empty() {
-            let mut secret = encode(&values_name, self.values.clone());
-            if has_files {
-                set_field(&mut secret, ["metadata", "annotations", OUTLINE_ANNOTATION], self.files.outline().into());
-            }
-            secrets.push(secret);
+            secrets.push(encode(&values_name, self.values.clone()));
         }
-        if self.forbidden_secret.is_none() && has_files {
+        if has_files {
             secrets.push(encode(&files_name, [(FILES_KEY.to_owned(), json!(self.files).to_string())].into()));
         }
         secrets
@@ -143,8 +97,7 @@ impl StoredVariables {
 
     /// Returns the names that `other` has with a different value, or not at all.
     pub fn differing_from(&self, other: &StoredVariables) -> BTreeSet<String> {
-        let readable = self.files.values.iter().filter(|_| self.forbidden_secret.is_none());
-        let files = readable.map(|(file, own)| (own, other.files.values.get(file)));
+        let files = self.files.values.iter().map(|(file, own)| (own, other.files.values.get(file)));
 
         let mut names = BTreeSet::new();
         for (own, theirs) in files.chain([(&self.values, Some(&other.values))]) {
@@ -153,19 +106,6 @@ impl StoredVariables {
         }
         names
     }
-}
-
-impl StoredEnvFiles {
-    fn outline(&self) -> String {
-        let mut outline = self.clone();
-        outline.values.values_mut().flat_map(BTreeMap::values_mut).for_each(String::clear);
-        json!(outline).to_string()
-    }
-}
-
-/// Returns the message for a user whose role does not include the second Secret.
-pub fn needs_access(what: &str, secret: &str) -> String {
-    format!("{what} needs the Secret {secret}, which you may not read; have get and patch on it added to your role")
 }
 
 pub fn find_secret<'a>(objects: &'a [Value], name: &str) -> Option<&'a Value> {

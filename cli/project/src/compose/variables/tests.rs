@@ -6,7 +6,6 @@ use copepod_compose::read_env_file;
 use serde_json::{Value, json};
 
 use super::{
-    containers::containers,
     edit::VariableEdit,
     kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
@@ -119,7 +118,6 @@ impl TeamProject {
         self.objects.extend(input.stored.variables.to_secrets("shop"));
         self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
         self.stored.released_variables = self.stored.variables.clone();
-        self.stored.released_containers = containers("shop", &self.objects);
         self.stored.recording = Some(recording);
         Ok([report.changes, report.warnings, report.unreached].concat().join("\n"))
     }
@@ -317,17 +315,6 @@ fn storing_a_file_leaves_a_shared_variable_to_the_other_services() {
 }
 
 #[test]
-fn a_client_that_ignores_stored_files_finds_their_values_in_the_recording() {
-    let mut team = TeamProject::new();
-    team.apply(TWO_FILES, &[("web.env", ""), ("db.env", "")]).unwrap();
-    team.store("db.env", "A='$x \\n\"\n#'\nB=b").unwrap();
-
-    team.stored.variables = StoredVariables::default();
-    team.env("C=c").unwrap();
-    assert_eq!(team.secret_of("db"), "A=$x \\n\"\n# B=b C=c");
-}
-
-#[test]
 fn env_files_mean_the_same_however_they_are_saved() {
     let mut team = TeamProject::new();
     team.apply(DOT_ENV_WEB, &[(".env", "A=1\nB=x y\nC=3")]).unwrap();
@@ -388,35 +375,6 @@ fn a_service_outside_the_release_is_unreached_unless_it_is_a_job() {
 }
 
 #[test]
-fn a_manual_edit_that_hides_a_variable_is_reported() {
-    for (word, is_unreached) in [("KEY=new", true), ("KEY", true), ("KEY=hot", false), ("OTHER=1", false)] {
-        let mut team = TeamProject::new();
-        team.apply(DOT_ENV_WEB, &[(".env", "KEY=old")]).unwrap();
-        let deployment = team.objects.iter_mut().find(|it| it["kind"] == "Deployment").unwrap();
-        deployment["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": "KEY", "value": "hot"}]);
-
-        let printed = team.env(word).unwrap();
-        assert_eq!(printed.ends_with("\nweb"), is_unreached, "{word}: {printed}");
-        assert_has(printed, "a manual edit overrides KEY in service web");
-    }
-}
-
-#[test]
-fn changes_are_listed_after_an_apply_that_ignored_the_stored_files() {
-    let mut team = TeamProject::new();
-    let stale = [("web.env", ""), ("db.env", "PASS=old")];
-    team.apply(TWO_FILES, &stale).unwrap();
-    team.store("db.env", "PASS=new").unwrap();
-
-    let stored = std::mem::take(&mut team.stored.variables);
-    team.apply(TWO_FILES, &stale).unwrap();
-    team.stored.released_variables = stored.clone();
-    team.stored.variables = stored;
-
-    assert_has(team.env("G=1").unwrap(), "variables of db: added G; changed PASS");
-}
-
-#[test]
 fn a_stored_env_file_fills_references_unless_another_service_has_its_own_value() {
     for (keys, shell, expected) in [
         ("environment: {A: $P}", "", "A=2"),
@@ -445,32 +403,6 @@ fn a_file_that_was_stored_without_a_scope_still_fills_its_references() {
     team.store("db.env", "P=new").unwrap();
     team.store("web.env", "P=web").unwrap();
     assert_eq!(["db", "job", "web"].map(|service| team.secret_of(service)), ["P=new", "P=new", "P=web"]);
-}
-
-#[test]
-fn a_role_without_the_second_secret_is_refused_only_what_needs_its_values() {
-    let mut team = TeamProject::new();
-    let file = format!("{DOT_ENV_WEB}, db: {{image: db, env_file: db.env}}");
-    team.apply(&file, &[(".env", ""), ("db.env", "")]).unwrap();
-
-    for (stored_file, is_allowed) in [(".env", true), ("db.env", false)] {
-        team.store(stored_file, "KEY=hunter2").unwrap();
-        let first = &team.stored.variables.to_secrets("shop")[..1];
-        assert!(!first[0]["metadata"].to_string().contains("hunter2"));
-
-        let mut limited =
-            TeamProject { stored: team.stored.clone(), objects: team.objects.clone(), ..TeamProject::new() };
-        limited.stored.variables = StoredVariables::from_outline("shop", first).unwrap();
-        assert_eq!(limited.stored.variables.to_secrets("shop"), first);
-        assert_has(limited.store("db.env", "B=1").unwrap_err(), "copepod.variables.shop.files");
-
-        let printed = limited.apply(&file, &[("db.env", "")]);
-        if is_allowed {
-            assert_eq!(printed.unwrap(), "");
-        } else {
-            assert_has(printed.unwrap_err(), "the stored env file db.env needs the Secret");
-        }
-    }
 }
 
 #[test]
