@@ -56,9 +56,7 @@ impl ApplyOptions {
             true => Err(CliError::new(
                 "--prune and --set require a transaction, which this server does not support for these objects",
             )
-            .hint(
-                "Kubernetes, older versions of Copepod and aggregated APIs have no transactions; nothing was changed",
-            )),
+            .hint("Kubernetes and aggregated APIs have no transactions; nothing was changed")),
             false => Ok(()),
         }
     }
@@ -78,7 +76,8 @@ pub fn warn_of_local_inputs(report: &VariableReport) {
     report.local_inputs.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
 }
 
-/// Does the same, and fails if the user declines it on a terminal. A script is not asked.
+/// Does the same, and fails if the user declines it on a terminal. A script is not asked, because it has no flag for
+/// its consent, and CI ordinarily passes variables in its shell.
 pub async fn confirm_local_inputs(client: &Client, report: &VariableReport) -> CliResult {
     warn_of_local_inputs(report);
     if report.local_inputs.is_empty() || !terminal::is_interactive() {

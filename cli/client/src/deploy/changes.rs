@@ -117,7 +117,7 @@ async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResul
         transactions.confirm_remounts().await?;
     }
     let mut response = transactions.send_whole(mode == ChangeMode::DryRun).await?;
-    secret_fields::hide_in_results(&mut response.results, &plan.manifests);
+    secret_fields::hide_in_results(&mut response.results, &plan);
 
     let mut warnings = plan.warnings.clone();
     let mut downtime = Value::Null;

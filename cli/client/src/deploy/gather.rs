@@ -168,8 +168,8 @@ async fn image_metadata(client: &Client, namespace: &str, image: &str) -> Result
     let path = format!("/copepod/v1/image-volumes?namespace={}&image={}", encode(namespace), encode(image));
     match client.get(&path).await.map_err(|error| error.message)? {
         Ok(answer) => ImageMetadata::deserialize(answer).map(Some).map_err(|error| error.to_string()),
-        // Version 0.2.0 has no such path, which only administrators are told. Whoever may not create Deployments will
-        // hear that next.
+        // Kubernetes has no such path, and forbids it to most users. If the user may not create Deployments, the apply
+        // reports that.
         Err(refusal) if ["NotFound", "Forbidden"].contains(&refusal.reason()) => Ok(None),
         Err(refusal) => Err(refusal.message().to_owned()),
     }

@@ -1,59 +1,71 @@
 //! Removes the values of variables from the changed fields that a dry run reports for a Compose project.
 //!
-//! The server hides the fields of Secrets. But version 0.3.0 also stored values in commands and ConfigMaps, and an
-//! object does not record which of its text came from a variable. So the old values of such fields are never shown.
+//! The server hides the fields of Secrets. But a live object may still have values in its commands and files, and does
+//! not record which of its text came from a variable. The old values of such fields are shown only for the objects that
+//! the plan knows to have none.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use copepod_api::{
+    compose::COMMAND_VALUE_PREFIX,
     config_copies::COMPOSE_HASH,
     json::{self, text_at},
     transactions::ApplyResult,
     validation::names,
 };
-use copepod_project::manifest::ObjectManifest;
+use copepod_project::plan::DeployPlan;
 use serde_json::Value;
 
 const HIDDEN: &str = "(hidden)";
 
-/// Hides values in the server's response to a transaction with these manifests.
-pub fn hide_in_results(results: &mut [ApplyResult], manifests: &[ObjectManifest]) {
-    let converted = converted(manifests);
+/// Hides values in the server's response to the transaction of a plan.
+pub fn hide_in_results(results: &mut [ApplyResult], plan: &DeployPlan) {
+    let converted = converted(plan);
     for ApplyResult { place, fields, .. } in results {
-        if converted.contains(&[&*place.plural, &*place.namespace, &*place.name]) {
-            fields.as_array_mut().into_iter().flatten().for_each(hide_field);
+        if let Some(&may_have_values) = converted.get(&[&*place.plural, &*place.namespace, &*place.name]) {
+            fields.as_array_mut().into_iter().flatten().for_each(|field| hide_field(field, may_have_values));
         }
     }
 }
 
 /// Does the same for the changes of a forecast.
-pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, manifests: &[ObjectManifest]) {
-    let converted = converted(manifests);
+pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, plan: &DeployPlan) {
+    let converted = converted(plan);
     for change in changes {
-        if converted.contains(&["plural", "namespace", "name"].map(|field| text_at(change, field))) {
-            json::each(change, "fields").for_each(hide_field);
+        let place = ["plural", "namespace", "name"].map(|field| text_at(change, field));
+        if let Some(&may_have_values) = converted.get(&place) {
+            json::each(change, "fields").for_each(|field| hide_field(field, may_have_values));
         }
     }
 }
 
-/// Returns the plural, namespace and name of each object from a Compose file.
-fn converted(manifests: &[ObjectManifest]) -> BTreeSet<[&str; 3]> {
-    let converted = manifests.iter().filter(|manifest| manifest.is_of_compose());
-    converted.map(|it| [&*it.kind.plural, &*it.namespace, &*it.name]).collect()
+/// Returns whether each object from a Compose file may have values inline, by its plural, namespace and name.
+fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], bool> {
+    let mut converted = BTreeMap::new();
+    for manifest in plan.manifests.iter().filter(|manifest| manifest.is_of_compose()) {
+        let may_have_values = !plan.without_values.contains(&(manifest.kind.name.to_string(), manifest.name.clone()));
+        converted.insert([&*manifest.kind.plural, &*manifest.namespace, &*manifest.name], may_have_values);
+    }
+    converted
 }
 
-fn hide_field(field: &mut Value) {
+fn hide_field(field: &mut Value, may_have_values: bool) {
     let path = text_at(field, "path").to_owned();
 
     // A variable has moved into a Secret if it stays in the list and loses its value.
     if path.contains(".env[") && path.ends_with(".value") && json::at(field, "after").is_null() {
         json::set(field, "before", HIDDEN);
     }
+
+    // A word of a command may have moved into a Secret if the command has gained a reference.
+    let n_references = |side| json::at(field, side).to_string().matches(COMMAND_VALUE_PREFIX).count();
+    let gains_reference = n_references("after") > n_references("before");
+
     if let Some(before) = field.get_mut("before") {
-        hide_matching(&path, before, may_have_been_secret);
-    }
-    if let Some(after) = field.get_mut("after") {
-        hide_matching(&path, after, may_be_secret);
+        hide_matching(&path, before, is_hash);
+        if may_have_values || gains_reference {
+            hide_matching(&path, before, may_have_been_secret);
+        }
     }
 }
 
@@ -72,24 +84,22 @@ fn hide_matching(path: &str, value: &mut Value, matches: fn(&str, &Value) -> boo
     }
 }
 
+/// The old hash may have no salt in any template, and would then confirm a guess of a password.
+fn is_hash(path: &str, _: &Value) -> bool {
+    path.strip_suffix(COMPOSE_HASH).is_some_and(|parent| parent.ends_with('.'))
+}
+
 fn may_have_been_secret(path: &str, value: &Value) -> bool {
     // The server compares the items of lists that have only one.
     let path = path.trim_end_matches("[0]");
     let is_file = path.starts_with("data.") || path.starts_with("binaryData.");
     let is_command = path.ends_with(".command") || path.ends_with(".args");
-    let is_hash = path.strip_suffix(COMPOSE_HASH).is_some_and(|parent| parent.ends_with('.'));
 
-    // Version 0.3.0 wrote a variable into the workload if its name was not a valid key of a Secret.
+    // A template may have a variable inline if its name is not a valid key of a Secret.
     let is_variable =
         path.ends_with(".env") && json::has(value, "value") && names::config_key(text_at(value, "name")).is_err();
 
-    is_file || is_command || is_hash || is_variable
-}
-
-/// A probe or hook still contains values if it runs without a shell.
-fn may_be_secret(path: &str, value: &Value) -> bool {
-    let has_no_shell = path.ends_with(".exec.command") && value.get(0).is_some_and(|program| program != "/bin/sh");
-    has_no_shell || path.ends_with(".exec.command[0]")
+    is_file || is_command || is_variable
 }
 
 #[cfg(test)]
@@ -99,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_hidden_at_any_depth_and_the_rest_is_shown() {
+    fn inline_values_are_hidden_at_any_depth_and_the_rest_is_shown() {
         let probe = json!({"exec": {"command": ["ping", "SECRET"]}, "x": "shown"});
         let env = json!([{"name": "a[0]", "value": "SECRET"}, {"name": "A", "value": "shown"}]);
         let container = json!({"image": "shown", "command": ["SECRET"], "readinessProbe": probe, "env": env});
@@ -107,9 +117,9 @@ mod tests {
         for (path, before, after) in [
             ("spec.containers[0].args", json!(["-p", "SECRET"]), json!(["shown"])),
             ("spec.containers[0].args[0]", json!("SECRET"), json!("shown")),
-            ("spec.containers[0].readinessProbe", Value::Null, probe),
+            ("spec.containers[0].readinessProbe", probe, Value::Null),
             ("spec.containers[0].readinessProbe.exec.command", json!(["SECRET"]), json!(["/bin/sh", "-c", "shown"])),
-            ("spec.containers[0].lifecycle.preStop.exec.command[0]", json!("SECRET"), json!("SECRET")),
+            ("spec.containers[0].lifecycle.preStop.exec.command[0]", json!("SECRET"), json!("shown")),
             ("spec.containers[0].env[1].value", json!("SECRET"), Value::Null),
             ("spec.containers[0].env[1].value", json!("shown"), json!("shown too")),
             ("spec.containers", json!([container]), json!([])),
@@ -120,10 +130,29 @@ mod tests {
             let mut field = json!({"path": path, "before": before, "after": after});
             let n_shown = field.to_string().matches("shown").count();
 
-            hide_field(&mut field);
+            hide_field(&mut field, true);
             let printed = field.to_string();
             assert!(!printed.contains("SECRET"), "{printed}");
             assert_eq!(printed.matches("shown").count(), n_shown, "{printed}");
+        }
+    }
+
+    #[test]
+    fn an_object_without_values_shows_both_sides_unless_a_value_moves_into_a_secret() {
+        for (path, before, after, is_shown) in [
+            ("spec.containers[0].args", json!(["serve", "alpha"]), json!(["serve", "omega"]), true),
+            ("spec.containers[0].args", json!(["a", "$(COMPOSE_VALUE_P)"]), json!(["b", "$(COMPOSE_VALUE_P)"]), true),
+            ("spec.containers[0].readinessProbe.exec.command", json!(["ping", "a"]), json!(["ping", "b"]), true),
+            ("data.content", json!("a"), json!("b"), true),
+            ("spec.containers[0].args", json!(["-p", "hunter2"]), json!(["-p", "$(COMPOSE_VALUE_P)"]), false),
+            ("spec.containers[0].env[1].value", json!("hunter2"), Value::Null, false),
+            ("spec.template.metadata.annotations.compose.copepod.io/configuration", json!("a"), json!("b"), false),
+        ] {
+            let mut field = json!({"path": path, "before": before, "after": after});
+            hide_field(&mut field, false);
+
+            let before = if is_shown { before } else { json!(HIDDEN) };
+            assert_eq!(field, json!({"path": path, "before": before, "after": after}));
         }
     }
 }

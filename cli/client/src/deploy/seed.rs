@@ -78,6 +78,11 @@ impl<'a> SeedPlan<'a> {
                 _ => plan.transfers.push((claim, transfer)),
             }
         }
+
+        if plan.has_changes() && client.limits().await?.is_none() {
+            return Err(CliError::new("only a Copepod cluster can receive local files for a PVC")
+                .hint("nothing was changed; use a named volume without a seed, and fill it with `copepod cp`"));
+        }
         Ok(plan)
     }
 
@@ -148,15 +153,7 @@ impl<'a> SeedPlan<'a> {
         for (claim, transfer) in &mut self.transfers {
             let doing = format!("copying {} into the PVC {}", transfer.seed.directory.display(), claim.name);
             let sending = send_one(client, pod, claim, transfer, &mut self.unused);
-            if let Err(error) = with_progress(|| doing.clone(), sending).await {
-                if error.is_forbidden() && transfer.is_optional() {
-                    eprintln!("warning: skipped {doing}: {}", plain(&error.message));
-                    continue;
-                }
-
-                let message = format!("{doing} failed, and no service was changed: {}", error.message);
-                return Err(CliError { message, ..error });
-            }
+            with_progress(|| doing.clone(), sending).await.map_err(|error| failure(&doing, error))?;
             transfer.print_outcome(&claim.label(), self.report);
         }
         Ok(())
@@ -166,17 +163,8 @@ impl<'a> SeedPlan<'a> {
     async fn check_all(&mut self, pod: &mut ReceiverPod<'_>) -> CliResult {
         for (claim, transfer) in self.transfers.iter_mut().filter(|(_, transfer)| transfer.needs_check()) {
             let doing = format!("comparing {} with the PVC {}", transfer.seed.directory.display(), claim.name);
-            match with_progress(|| doing.clone(), pod.start(transfer.seed)).await {
-                Ok(()) => with_progress(|| doing.clone(), transfer.check(pod, self.is_forced)).await?,
-                Err(error) if error.is_forbidden() => {
-                    let why = plain(&error.message);
-                    eprintln!("warning: skipped {doing}, so files that a container has changed are not updated: {why}");
-                }
-                Err(error) => {
-                    let message = format!("{doing} failed, and no service was changed: {}", error.message);
-                    return Err(CliError { message, ..error });
-                }
-            }
+            with_progress(|| doing.clone(), pod.start(transfer.seed)).await.map_err(|error| failure(&doing, error))?;
+            with_progress(|| doing.clone(), transfer.check(pod, self.is_forced)).await?;
         }
         Ok(())
     }
@@ -216,6 +204,13 @@ impl<'a> SeedPlan<'a> {
         }
         Ok(())
     }
+}
+
+fn failure(doing: &str, error: CliError) -> CliError {
+    let message = format!("{doing} failed, and no service was changed: {}", error.message);
+    let needs_pod = "uploads use a temporary pod, so they need room in the namespace's quota and the role `edit`";
+    let hint = error.hint.clone().or(error.is_forbidden().then(|| needs_pod.to_owned()));
+    CliError { message, hint, ..error }
 }
 
 /// Checks that a new PVC can be made equal to the local files.

@@ -87,11 +87,6 @@ impl<'a> Transactions<'a> {
         }))
     }
 
-    /// Whether the leader pins pushed images and knows automatic rollback.
-    pub fn guards_releases(&self) -> bool {
-        self.limits.guards_releases
-    }
-
     /// Returns whether a release will be recorded, as far as the requests so far have shown.
     pub fn has_release(&self) -> bool {
         self.release.borrow().is_some()
@@ -106,7 +101,8 @@ impl<'a> Transactions<'a> {
         Transactions { created: manifests.iter().map(|manifest| manifest.place()).collect(), ..self }
     }
 
-    /// On a terminal, asks before a mount is taken from the PVC that has its data. Scripts get a warning with the results.
+    /// On a terminal, asks before a mount is taken from the PVC that has its data. A script has no flag for its
+    /// consent, and gets a warning with the results.
     pub async fn confirm_remounts(&self) -> CliResult {
         if !terminal::is_interactive() {
             return Ok(());
@@ -230,7 +226,7 @@ impl<'a> Transactions<'a> {
     }
 
     /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
-    /// no error, because these manifests could be applied before there were releases.
+    /// no error, because the manifests themselves can be applied.
     async fn send(
         &self,
         sent: &[&ObjectManifest],

@@ -14,7 +14,6 @@ use std::{
 
 use clap::{ArgGroup, Args};
 use copepod_api::{
-    ClusterLevel,
     json::{at, find_number},
     pulled_images::TagRefresh,
     rollouts::AUTO_ROLLBACK,
@@ -103,12 +102,8 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
         deploy::confirm_local_inputs(client, &variables).await?;
 
-        // Earlier servers do not move a tag with its release.
-        let as_pins = client.limits().await?.is_some_and(|limits| limits.level >= ClusterLevel::FIVE);
-        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder, as_pins).await?;
-        if as_pins {
-            builds.iter().for_each(|build| intent.note_built_pin(&build.image));
-        }
+        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
+        builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         *lock(&hint) = None;
         send_and_wait(&apply, &intent, &checkout, client, |notice| *lock(&hint) = Some(notice)).await
     };
@@ -209,11 +204,9 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
     }
     let transactions = Transactions::of(client, plan).await?;
     let rolls_back = |it: &ObjectManifest| at(&it.value(), "metadata.annotations")[AUTO_ROLLBACK] == "true";
-    if !transactions.as_ref().is_some_and(Transactions::guards_releases)
-        && (apply.build || manifests.iter().any(rolls_back))
-    {
+    if transactions.is_none() && manifests.iter().any(rolls_back) {
         eprintln!(
-            "warning: this server neither rolls out a new push automatically nor rolls a release back; upgrade it, or use `copepod rollout`"
+            "warning: this is not a Copepod cluster, so it rolls nothing back automatically; use `copepod rollout`"
         );
     }
     let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;

@@ -18,7 +18,7 @@ use crate::{
         streams::{
             ChunkReader,
             remote_command::RemoteCommand,
-            tar_upload::{self, ScriptLineEnds, ended},
+            tar_upload::{self, ended},
         },
     },
     error::{CliError, CliResult, ErrorContext, FailureCause},
@@ -119,10 +119,7 @@ async fn upload(client: &Client, path: &str, from: PathBuf, name: String) -> Cli
     let is_directory = std::fs::metadata(&from).context(from.display())?.is_dir();
     // A link to a directory stands for the directory.
     let source = if is_directory { os::canonical(&from).context(from.display())? } else { from.clone() };
-    tar_upload::upload(client, path, &from, move |archive| {
-        tar_upload::append(archive, &source, name.as_ref(), ScriptLineEnds::Kept)
-    })
-    .await
+    tar_upload::upload(client, path, &from, move |archive| tar_upload::append(archive, &source, name.as_ref())).await
 }
 
 async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliResult {

@@ -112,7 +112,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
             (forecast, kinds_of(manifests))
         }
     };
-    secret_fields::hide(json::each(&mut forecast, "changes"), manifests);
+    secret_fields::hide(json::each(&mut forecast, "changes"), &planned);
     set_field(&mut forecast, ["variables"], variables.to_json());
     set_field(&mut forecast, ["images"], json!(images.choices));
     set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
@@ -184,7 +184,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     };
     let scope = DrainScope::read(client, preview::get_nodes(client, &plan.drain).await?, &request).await?;
 
-    // Without the flag, the moves are only a suggestion, which an older cluster cannot give.
+    // Without the flag, the moves are only a suggestion, so the plan does not depend on them.
     let moves =
         if plan.move_volumes { scope.moves.clone() } else { scope.plan_moves(client).await.unwrap_or_default() };
 

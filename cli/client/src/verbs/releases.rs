@@ -42,12 +42,12 @@ pub struct ReleasesArgs {
 }
 
 pub async fn require_support(client: &Client) -> CliResult {
-    match client.limits().await?.is_some_and(|limits| limits.keeps_releases) {
-        true => Ok(()),
-        false => Err(CliError::new("this cluster keeps no releases, which need cluster level 3").hint(
-            "upgrade it and run `copepod upgrade finalize`; until then, use `copepod history` and `copepod undo`",
-        )),
+    if client.limits().await?.is_none() {
+        return Err(
+            CliError::new("this is not a Copepod cluster, so it keeps no releases").hint("use `copepod rollout`")
+        );
     }
+    Ok(())
 }
 
 pub async fn run(args: ReleasesArgs, client: &Client, namespace: &str) -> CliResult {

@@ -107,12 +107,8 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     }
     warn_of_unreverted_files(client, target).await;
     print_warnings(&answer.results, &[]);
-    match answer.release.as_ref().map(|release| &release.warnings) {
-        Some(Some(warnings)) => warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning))),
-        Some(None) => eprintln!(
-            "warning: this server keeps manually added fields and resets replicas; upgrade it for exact rollbacks"
-        ),
-        None => (),
+    for warning in answer.release.iter().flat_map(|release| release.warnings.iter().flatten()) {
+        eprintln!("warning: {}", plain(warning));
     }
     if wanted.is_none()
         && let Some(warning) = unfinished_rollback_warning(&history, target)

@@ -73,7 +73,7 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
         assert_eq!(in_app(&cluster, READ), EXPECTED);
     }
 
-    // Volumes of 0.3.0 have no record.
+    // A volume may have no record.
     for secret in cluster.items(&["secrets"]).iter().filter(|it| it["type"] == "compose.copepod.io/sent-files") {
         cluster.ok(&["delete", "secret", secret["metadata"]["name"].as_str().expect("a name")]);
     }
@@ -84,14 +84,15 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
     apply(&cluster, &own);
     assert_eq!(in_app(&cluster, "cd /data; cat edited deleted later"), "v3 v3 v3");
 
-    // A quota that has no room for the temporary pod postpones the upload, and does not fail the apply.
+    // A quota that has no room for the temporary pod fails the apply.
     let quota = cluster.directory().join("quota.yaml");
     let manifest = "apiVersion: v1\nkind: ResourceQuota\nmetadata: {name: full}\nspec: {hard: {pods: '1'}}\n";
     fs::write(&quota, manifest).expect("written");
     cluster.ok(&["apply", "-f", quota.to_str().expect("a plain path")]);
     cluster.until("the quota is full", || cluster.items(&["resourcequotas"])[0]["status"]["used"]["pods"] == "1");
     write(&own, "data/edited settings", "v4");
-    assert!(apply(&cluster, &own).contains("warning: skipped copying"));
+    let refusal = cluster.fails(&["apply", "-f", own.to_str().expect("a plain path"), "--wait"]);
+    assert!(refusal.contains("no service was changed") && refusal.contains("exceeded quota"), "{refusal}");
     assert_eq!(in_app(&cluster, "cat /data/edited /settings"), "v3 v2");
 
     cluster.ok(&["delete", "resourcequota", "full"]);

@@ -13,11 +13,7 @@ use super::remote_command::{QUEUE, RemoteCommand, StreamInput};
 use crate::{
     connection::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
-    os::{
-        self,
-        checkout::{self, Checkout},
-        limited_input,
-    },
+    os::{self, checkout::Checkout},
 };
 
 /// Size of the pieces that are sent.
@@ -48,25 +44,13 @@ pub async fn upload(
     packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(from.display())
 }
 
-/// What becomes of a script with CRLF from Windows.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ScriptLineEnds {
-    Kept,
-    LineFeeds,
-}
-
 /// Adds a file, a symlink, or a directory with all that is in it.
-pub fn append(
-    archive: &mut tar::Builder<impl Write>,
-    from: &Path,
-    name: &Path,
-    ends: ScriptLineEnds,
-) -> io::Result<()> {
+pub fn append(archive: &mut tar::Builder<impl Write>, from: &Path, name: &Path) -> io::Result<()> {
     let metadata = from.symlink_metadata()?;
     match os::file_mode(&metadata) {
         Some(_) if metadata.is_dir() => archive.append_dir_all(name, from),
         Some(_) => archive.append_path_with_name(from, name),
-        None => append_with_modes(archive, &Checkout::default(), from, name, ends),
+        None => append_with_modes(archive, &Checkout::default(), from, name),
     }
 }
 
@@ -76,28 +60,19 @@ fn append_with_modes(
     checkout: &Checkout,
     from: &Path,
     name: &Path,
-    ends: ScriptLineEnds,
 ) -> io::Result<()> {
     let metadata = from.symlink_metadata()?;
     if !metadata.is_file() {
         archive.append_path_with_name(from, name)?;
         for entry in metadata.is_dir().then(|| fs::read_dir(from)).transpose()?.into_iter().flatten() {
             let entry = entry?;
-            append_with_modes(archive, checkout, &entry.path(), &name.join(entry.file_name()), ends)?;
+            append_with_modes(archive, checkout, &entry.path(), &name.join(entry.file_name()))?;
         }
         return Ok(());
     }
     let mut header = tar::Header::new_gnu();
     header.set_metadata(&metadata);
     header.set_mode(checkout.mode(&os::canonical(from)?)?);
-    if ends == ScriptLineEnds::LineFeeds && checkout::is_script_with_crlf(&checkout::head(from)?) {
-        let script = limited_input::read_file(from, limited_input::TEXT_BYTES_MAX).map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot convert the line endings of {}: {error}", from.display()))
-        })?;
-        let script = checkout::with_line_feeds(&script);
-        header.set_size(script.len() as u64);
-        return archive.append_data(&mut header, name, script.as_slice());
-    }
     archive.append_data(&mut header, name, File::open(from)?)
 }
 

@@ -31,13 +31,12 @@ use crate::{
 const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
 
 /// Builds and pushes images, and returns the manifest of each by its complete name. Nothing is pushed unless all builds
-/// succeed, so that a later apply does not roll out half of a release. With `as_pins`, no tag moves.
+/// succeed, so that a later apply does not roll out half of a release. No tag moves, because the release does that.
 pub async fn build_and_push(
     client: &Client,
     namespace: &str,
     builds: &[ComposeBuild],
     chosen: Option<ImageEngine>,
-    as_pins: bool,
 ) -> CliResult<BTreeMap<String, String>> {
     let Some(first) = builds.first() else { return Ok(BTreeMap::new()) };
     let (push, builder) =
@@ -45,7 +44,6 @@ pub async fn build_and_push(
     let mut push = push?;
     let mut builder = builder?;
 
-    builder.exports_layers &= push.has_inventory();
     push.skip_known_layers()?;
     let node_architecture = push.staging.store.platform.architecture.clone();
 
@@ -65,7 +63,7 @@ pub async fn build_and_push(
 
         for build in alike {
             let name: Reference = build.image.parse().context(&build.image)?;
-            let pin = pushed_images::pinned(&build.image, &manifest).filter(|_| as_pins);
+            let pin = pushed_images::pinned(&build.image, &manifest);
             push.send(&store, &image, &name, &pin.unwrap_or_else(|| name.to_string())).await?;
             manifests.extend(pushed_images::complete_name(&name.to_string()).map(|name| (name, manifest.clone())));
         }

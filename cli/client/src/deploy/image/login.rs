@@ -76,7 +76,7 @@ pub async fn run(args: ImageLoginArgs, client: &Client, namespace: Option<&str>)
     Ok(())
 }
 
-/// Makes the pods of manifests use the Secret too. Servers before 0.5.0 also need this for Compose services.
+/// Makes the pods of manifests use the Secret too.
 async fn attach_to_default_account(client: &Client, namespace: &str, secret: &str) -> CliResult {
     let accounts = client.api::<ServiceAccount>(namespace);
     let account = accounts.get("default").await??;

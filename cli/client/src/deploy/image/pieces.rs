@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use copepod_api::pushed_images::{CHUNK_BYTES, PIECE_BYTES, PiecedBlob, PushedBlob};
+use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushedBlob};
 use copepod_base::lock;
 use copepod_oci::{Digest, compress_piece};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -95,38 +95,6 @@ impl PieceSender {
             upload.send_piece(compressed.into()).await?;
         }
         self.progress.finish(size, is_new);
-        Ok(())
-    }
-
-    /// Sends each blob from its offset, in order and uncompressed, to a cluster that does not accept pieces.
-    pub async fn send_in_order(
-        &self,
-        upload: &ImageUpload<'_>,
-        blobs: &[(PushedBlob, &Path)],
-        offsets: &[u64],
-    ) -> CliResult {
-        for ((blob, _), offset) in blobs.iter().zip(offsets) {
-            self.progress.add_waiting(blob.size.saturating_sub(*offset));
-        }
-
-        let blobs = stream::iter(blobs.iter().zip(offsets)).map(Ok);
-        blobs
-            .try_for_each_concurrent(PIECES_AT_ONCE, |((blob, path), at)| self.send_chunks(upload, blob, path, *at))
-            .await
-    }
-
-    async fn send_chunks(&self, upload: &ImageUpload<'_>, blob: &PushedBlob, path: &Path, offset: u64) -> CliResult {
-        let file = File::open(path).context(path.display())?;
-        let mut next = Some(offset);
-
-        while let Some(offset) = next {
-            let chunk = read(&file, offset, CHUNK_BYTES).context(path.display())?;
-            let size = chunk.len() as u64;
-            next = upload.send_chunk(blob, offset, chunk.into()).await?;
-
-            self.n_bytes_sent.fetch_add(size, Ordering::Relaxed);
-            self.progress.finish(size, true);
-        }
         Ok(())
     }
 }

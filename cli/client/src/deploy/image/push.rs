@@ -65,11 +65,6 @@ impl<'a> ImagePush<'a> {
         self.sender.progress.clone()
     }
 
-    /// Whether the cluster can say which layers it has. One of version 0.4.0 cannot.
-    pub fn has_inventory(&self) -> bool {
-        self.receiver.inventory.is_some()
-    }
-
     /// Makes the next export skip the layers that the node has.
     pub fn skip_known_layers(&mut self) -> CliResult {
         self.staging.skip(self.receiver.inventory.as_ref().map_or(&[], |inventory| &inventory.layers))
@@ -99,10 +94,6 @@ impl<'a> ImagePush<'a> {
     }
 
     async fn push_from(&self, engine: ImageEngine, image: &str, name: &str) -> CliResult<Option<StoredImage>> {
-        if !self.has_inventory() {
-            return Ok(None);
-        }
-
         let (queue, pieces) = mpsc::unbounded();
         let progress = self.progress();
         let forward = move |piece| {
@@ -178,23 +169,16 @@ impl<'a> ImagePush<'a> {
         self.note_pieces();
 
         let mut missing: Vec<(PushedBlob, &Path)> = Vec::new();
-        let mut offsets = Vec::new();
         for ((blob, path), offset) in listed.into_iter().zip(blobs.values()).zip(&self.receiver.offsets) {
-            if let Some(offset) = offset {
+            if offset.is_some() {
                 let path = path.as_deref().ok_or_else(|| interrupted("the node no longer has a layer that it had"))?;
                 missing.push((blob, path));
-                offsets.push(*offset);
             }
         }
 
         let progress = self.progress();
         progress.enter(PushStage::Sending);
-        let mut pieced = Vec::new();
-        if self.has_inventory() {
-            pieced = self.sender.send_blobs(upload, &missing).await?;
-        } else {
-            self.sender.send_in_order(upload, &missing, &offsets).await?;
-        }
+        let pieced = self.sender.send_blobs(upload, &missing).await?;
 
         progress.enter(PushStage::Verifying);
         upload.commit(target, &image.manifest.to_string(), &pieced).await

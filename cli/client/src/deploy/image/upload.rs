@@ -173,9 +173,8 @@ fn explained(status: &Status) -> CliError {
         403 if status.refusal_cause() == Some(RefusalCause::NotPermitted) => {
             refused(status).hint("ask an administrator to bind the ClusterRole image-pusher to you in this namespace")
         }
-        404 if foreign_messages::is_unknown_path(status) => {
-            CliError::new("this cluster does not support image push").hint("upgrade its servers")
-        }
+        404 if foreign_messages::is_unknown_path(status) => CliError::new("this cluster does not support image push")
+            .hint("it is not a Copepod cluster; use a registry"),
         // It is about no object, so a node has lost what was uploaded.
         404 if status.reason() == "NotFound" && status.details().is_none() => {
             interrupted(status.message()).caused_by(FailureCause::UploadLost)

@@ -1,8 +1,8 @@
 //! The wait for a rollout, which all commands share, so that they give up at the same point.
 //!
 //! While the command's own release is under way, its status has the verdicts. Otherwise the client watches the workloads,
-//! and calls the function that the release controller uses. That happens without a release, with servers up to 0.4.0,
-//! and for what a release does not wait for, such as Jobs.
+//! and calls the function that the release controller uses. That happens without a release, and for what a release does
+//! not wait for, such as Jobs.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -144,7 +144,7 @@ impl LocalTree {
         }
         let checkout = Checkout::default();
         // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
-        if seed.can_be_listed && !seed.is_new && seed.kind == SeedKind::Writable && checkout.contains(&top) {
+        if !seed.is_new && seed.kind == SeedKind::Writable && checkout.contains(&top) {
             tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
         }
         tree.visit(&checkout, &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;

@@ -1,7 +1,7 @@
 //! The temporary pod through which files reach a PVC, and the requests to its node.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, BufWriter, Read, Write},
     time::Duration,
 };
@@ -26,12 +26,11 @@ use crate::{
         Api, Client,
         streams::{
             remote_command::{QUEUE, RemoteCommand, StreamInput},
-            tar_upload::{self, PART_BYTES, ScriptLineEnds, StdinWriter},
+            tar_upload::{PART_BYTES, StdinWriter},
         },
     },
     error::{CliError, CliResult, ErrorContext, if_found},
     follow::{Wait, Watched},
-    os,
     output::text,
 };
 
@@ -72,13 +71,7 @@ impl<'a> ReceiverPod<'a> {
         }
         self.remove().await?;
         self.manifest = manifest.clone();
-        if let Err(error) = self.create(seed).await {
-            if error.is_forbidden() {
-                // There is no pod to reuse or to remove.
-                self.manifest = Value::Null;
-            }
-            return Err(error);
-        }
+        self.create(seed).await?;
 
         let name = text(&manifest["metadata"]["name"]);
         let mut wait = Wait::new(self.client, format!("pod {name}")).timeout(self.timeout);
@@ -155,26 +148,6 @@ impl<'a> ReceiverPod<'a> {
             return Err(CliError::new("the node ended the transfer early"));
         }
         Ok(())
-    }
-
-    /// Fills a new PVC with the image's `tar`, because nodes do not receive files below cluster level 4.
-    pub async fn fill_with_tar(&self, seed: &ComposeSeed) -> CliResult {
-        let path = self.exec_path(&["tar", "-xpf", "-", "-C", &format!("/seed/{}", seed.claim)]);
-        let source = os::canonical(&seed.directory).context(seed.directory.display())?;
-        let file_name = seed.file_name;
-
-        let upload = tar_upload::upload(self.client, &path, &seed.directory, move |archive| {
-            if let Some(name) = file_name {
-                return tar_upload::append(archive, &source, name.as_ref(), ScriptLineEnds::LineFeeds);
-            }
-            // The directory itself is left out, because only root could give the volume its owner and mode.
-            fs::read_dir(source)?.try_for_each(|entry| {
-                let entry = entry?;
-                tar_upload::append(archive, &entry.path(), entry.file_name().as_ref(), ScriptLineEnds::LineFeeds)
-            })
-        });
-        let hint = "if the image is missing tar, specify another with `x-copepod: {seed_image: IMAGE}`";
-        upload.await.map_err(|error| error.hint(hint))
     }
 
     async fn create(&self, seed: &ComposeSeed) -> CliResult {

@@ -28,7 +28,7 @@ use crate::{
     deploy::git,
     error::{CliError, CliResult, ErrorContext},
     os,
-    output::{abridged, counted, plain, with_progress},
+    output::{abridged, plain, with_progress},
 };
 
 pub struct SeedTransfer<'a> {
@@ -47,7 +47,8 @@ pub struct SeedTransfer<'a> {
 }
 
 impl<'a> SeedTransfer<'a> {
-    /// Compares the local files with the record, and changes nothing. Returns `None` if changes cannot be followed.
+    /// Compares the local files with the record, and changes nothing. Fails if changes would be left out, and returns
+    /// `None` if there are no local files and the user may not read the record.
     pub async fn prepare(client: &'a Client, namespace: &str, seed: &'a ComposeSeed) -> CliResult<Option<Self>> {
         let secrets = client.api::<Secret>(namespace);
         let shown = seed.directory.display();
@@ -61,11 +62,10 @@ impl<'a> SeedTransfer<'a> {
             record.kind = RecordKind::Complete;
         } else {
             record = match SentRecord::read(&secrets, &seed.claim).await {
+                Err(error) if error.is_forbidden() && tree.entries.is_empty() => return Ok(None),
                 Err(error) if error.is_forbidden() => {
-                    if !tree.entries.is_empty() {
-                        eprintln!("warning: changes in {shown} are not sent: {}", plain(&error.message));
-                    }
-                    return Ok(None);
+                    return Err(CliError::new(format!("cannot send the changes in {shown}: {}", error.message))
+                        .hint("nothing was changed; uploads need the role `edit`"));
                 }
                 other => other?,
             };
@@ -90,13 +90,16 @@ impl<'a> SeedTransfer<'a> {
             }
         }
 
-        if !transfer.is_exact() && transfer.tree.entries.len().max(transfer.record.n_entries()) > RECORD_ENTRIES_MAX {
-            eprintln!(
-                "warning: changes in {shown} are not sent, because it exceeds {RECORD_ENTRIES_MAX} files; use `copepod cp`"
-            );
-        } else {
-            transfer.compare(&released);
+        let n_entries = transfer.tree.entries.len().max(transfer.record.n_entries());
+        if !transfer.is_exact() && transfer.has_files() && n_entries > RECORD_ENTRIES_MAX {
+            let why = format!("it exceeds {RECORD_ENTRIES_MAX} files");
+            return Err(CliError::new(format!("cannot send the changes in {shown}, because {why}")).hint(
+                "nothing was changed; move the untracked files out of the project, and send \
+                 later changes with `copepod cp`",
+            ));
         }
+
+        transfer.compare(&released);
         Ok(Some(transfer))
     }
 
@@ -104,18 +107,11 @@ impl<'a> SeedTransfer<'a> {
         !self.tree.entries.is_empty()
     }
 
-    /// Returns whether the apply can continue if a role, quota or policy forbids this transfer. Version 0.3.0 applied
-    /// these mounts without a pod.
-    pub fn is_optional(&self) -> bool {
-        let is_first_copy = self.seed.is_new && self.has_files();
-        self.seed.kind == SeedKind::Writable && !is_first_copy
-    }
-
     pub fn needs_pod(&self) -> bool {
         // An empty directory that belongs to somebody else was prepared for the user of an image.
         let owner = self.tree.root.as_ref().and_then(|root| root.owner).map(|(user, _)| user);
         let has_user = self.seed.has_user || owner.is_some_and(|user| user != 0 && Some(user) != os::user_id());
-        let needs_owner = self.seed.is_new && has_user && !self.seed.uses_tar;
+        let needs_owner = self.seed.is_new && has_user;
         let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
         needs_owner || has_uploads || !self.changed.is_empty() || self.n_removed > 0
     }
@@ -221,17 +217,13 @@ impl<'a> SeedTransfer<'a> {
 
     fn check_readable(&self) -> CliResult {
         let Some(first) = self.tree.unreadable.first() else { return Ok(()) };
-        if self.is_exact() {
-            return Err(CliError::new(format!("cannot read {first}")).hint(
-                "nothing was changed; Docker's data often belongs to another user, so stop its containers and run \
-                 this apply once with `sudo copepod --kubeconfig FILE`",
-            ));
-        }
-
-        let paths = counted(self.tree.unreadable.len(), "unreadable path");
-        let advice = "make files readable to send them, or move them out of the project if the PVC already has them";
-        eprintln!("warning: skipped {paths} of the PVC {}, such as {}; {advice}", self.seed.claim, plain(first));
-        Ok(())
+        let hint = if self.is_exact() {
+            "nothing was changed; Docker's data often belongs to another user, so stop its containers and run this \
+             apply once with `sudo copepod --kubeconfig FILE`"
+        } else {
+            "nothing was changed; make the files readable, or move them out of the project if the PVC already has them"
+        };
+        Err(CliError::new(format!("cannot read {first}")).hint(hint))
     }
 
     /// Finds the changes of tracked files. Returns the keys of the files and directories that the release takes care of.
@@ -301,11 +293,7 @@ impl<'a> SeedTransfer<'a> {
             self.record.save(&self.secrets, claim).await?;
         }
 
-        if self.seed.uses_tar {
-            pod.fill_with_tar(self.seed).await?;
-        } else {
-            self.write_exactly(pod).await?;
-        }
+        self.write_exactly(pod).await?;
 
         if self.tree.entries.len() <= RECORD_ENTRIES_MAX {
             for entry in &self.tree.entries {

@@ -19,7 +19,7 @@ const PROGRESS: &str = "the server is simulating the change";
 pub struct PendingForecast(ResponseReader);
 
 impl PendingForecast {
-    /// Returns `None` if the request fails. Servers up to 0.3.0 respond only when the forecast is complete.
+    /// Returns `None` if the request fails.
     pub async fn start(client: &Client, txn: &Value) -> Option<PendingForecast> {
         let asked = client.post_stream("/copepod/v1/plan?earlyHeaders=true", txn);
         with_progress(|| PROGRESS.to_owned(), asked).await.ok()?.ok().map(PendingForecast)

@@ -121,7 +121,7 @@ mod tests {
             "the files of 2 volumes that you have no permission to read will be deleted",
         ];
         assert_eq!(forecast.lines("will"), lines);
-        assert!(forecast.doubt().is_some() && DeletedVolumes(Err("too old".into())).doubt().is_some());
+        assert!(forecast.doubt().is_some() && DeletedVolumes(Err("refused".into())).doubt().is_some());
         assert_eq!(DeletedVolumes::none().doubt(), None);
     }
 }
