@@ -66,10 +66,7 @@ pub async fn verb(verb: AgentCommand) -> CliResult {
 
 pub async fn run(agent: AgentRunArgs, stop: CancellationToken) -> CliResult {
     agent.check().map_err(CliError::new)?;
-    let Some((binaries, _lock)) = agent.upgrades.open(&agent.place.data_dir)? else {
-        copepod_node_agent::prepare_takeover(&agent.config()?).await;
-        return Ok(());
-    };
+    let Some((binaries, _lock)) = agent.upgrades.open(&agent.place.data_dir)? else { return Ok(()) };
     if agent.simulated {
         let ended = copepod_node_agent::run_simulated(agent.config()?, stop).await;
         return ended.map_err(|error| CliError::new(error.to_string()));

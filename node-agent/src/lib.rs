@@ -45,4 +45,4 @@ pub use copepod_interfaces::{AgentConnectionState, AgentError};
 pub use copepod_network::{NetworkLayout, dns_main, firewall};
 pub use copepod_volumes::{mounts_below, unmount_below};
 pub use data_path::NetworkVerdict;
-pub use startup::{prepare_takeover, run, run_simulated, run_with, tear_down_network};
+pub use startup::{run, run_simulated, run_with, tear_down_network};

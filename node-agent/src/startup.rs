@@ -78,15 +78,6 @@ pub async fn run(
     run_joined(config, backends, membership, sessions.runtime().clone(), connection_state, stop).await
 }
 
-/// Call this in the process with which a running agent checks a new binary. It prepares what lets that binary take over
-/// without a gap.
-pub async fn prepare_takeover(config: &AgentConfig) {
-    let Some((_, layout)) = copepod_cluster_client::joined_cluster(&config.data_dir) else { return };
-    if let Err(error) = config.network_settings().dns_placement().stand_by_for_parent(&layout).await {
-        tracing::warn!(%error, "cannot keep the running agent's DNS sockets open; look-ups may take 5 s during the upgrade");
-    }
-}
-
 /// Loads the default AppArmor profile where it may be needed. Returns whether containers get it unless they name another.
 async fn default_app_armor_profile(config: &AgentConfig, is_new_cluster: bool) -> bool {
     let setting = config.settings.default_app_armor_profile;

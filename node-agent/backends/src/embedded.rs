@@ -47,7 +47,7 @@ pub struct NetworkBackendSettings {
 }
 
 impl NetworkBackendSettings {
-    pub fn dns_placement(&self) -> DnsPlacement {
+    fn dns_placement(&self) -> DnsPlacement {
         DnsPlacement::Daemon { socket: self.run_dir.join(DNS_SOCKET), cgroup: format!("copepod/{}/dns", self.cgroup) }
     }
 

@@ -8,8 +8,7 @@
 //! NetworkPolicies allow no DNS.
 //!
 //! The server is a process that outlives the agent (`daemon`). The agent starts it, and tells it of each change
-//! (`supervisor`, `control`). In an upgrade from an agent that was the server itself, it takes over that one's sockets
-//! (`predecessor`).
+//! (`supervisor`, `control`).
 
 mod answer_cache;
 mod cluster_zone;
@@ -18,7 +17,6 @@ pub(crate) mod daemon;
 mod forwarder;
 mod nameservers;
 pub(crate) mod offline;
-mod predecessor;
 mod query_sockets;
 pub(crate) mod resolv_conf;
 mod resolver_health;

@@ -23,7 +23,6 @@ use tokio::{
 use super::{
     control::{DnsRequest, DnsStatus},
     nameservers::HostNameservers,
-    predecessor::{DnsSockets, FormerAgent},
     resolv_conf::RESOLV_CONF,
     server::{DnsServer, RunningDnsServer},
 };
@@ -42,25 +41,21 @@ const DNS_PORT: u16 = 53;
 pub struct DnsService {
     server: Arc<DnsServer>,
     running: Mutex<Option<RunningDnsServer>>,
-    /// Not read until the server is told to listen.
-    inherited: Mutex<Option<DnsSockets>>,
     retired: Notify,
 }
 
 impl DnsService {
     /// `resolv_conf` names the machine's own name servers.
-    pub fn new(layout: &NetworkLayout, resolv_conf: PathBuf, inherited: Option<DnsSockets>) -> DnsService {
+    pub fn new(layout: &NetworkLayout, resolv_conf: PathBuf) -> DnsService {
         let server = Arc::new(DnsServer::new(layout, HostNameservers::new(resolv_conf, layout.dns)));
-        DnsService { server, running: Mutex::default(), inherited: Mutex::new(inherited), retired: Notify::new() }
+        DnsService { server, running: Mutex::default(), retired: Notify::new() }
     }
 
     pub fn obey(&self, request: DnsRequest) -> io::Result<DnsStatus> {
         let mut running = lock(&self.running);
         match request {
             DnsRequest::Update(update) => self.server.update(update),
-            DnsRequest::Listen(port) if running.is_none() => {
-                *running = Some(self.server.listen(port, lock(&self.inherited).take())?);
-            }
+            DnsRequest::Listen(port) if running.is_none() => *running = Some(self.server.listen(port)?),
             DnsRequest::Retire => self.retired.notify_one(),
             DnsRequest::Describe | DnsRequest::Listen(_) => {}
         }
@@ -73,8 +68,8 @@ impl DnsService {
         })
     }
 
-    /// Whether it serves nothing. Version 0.2.0 does not know of this process: after a rollback its agent serves DNS itself
-    /// and leads the queries to its own port, and its `uninstall` and `down` remove the address or the run directory.
+    /// Whether it serves nothing: the node was removed, or another process answers the queries. That happens if an
+    /// agent starts a successor, and fails before it has retired this process.
     async fn is_unused(&self, socket: &Path) -> bool {
         let has_directory = socket.parent().is_none_or(|directory| directory.try_exists().unwrap_or(true));
         let bound = UdpSocket::bind((self.server.layout.dns, 0)).await;
@@ -94,20 +89,13 @@ impl DnsService {
     }
 }
 
-/// `copepod dns SOCKET ADDRESS DOMAIN [PID]`, with the process of an agent whose sockets it takes over. Returns the exit
-/// code. Call it before any thread starts.
+/// `copepod dns SOCKET ADDRESS DOMAIN`. Returns the exit code. Call it before any thread starts.
 pub fn main(arguments: &[OsString]) -> u8 {
-    let Some((socket, layout, former_agent)) = parse(arguments) else {
+    let Some((socket, layout)) = parse(arguments) else {
         eprintln!("error: `copepod dns` is started by the agent");
         return 2;
     };
-    let inherited = former_agent.and_then(|pid| {
-        let taken = FormerAgent::open(pid).and_then(|agent| agent.dns_sockets(layout.dns));
-        taken
-            .inspect_err(|error| tracing::warn!(%error, "cannot take over the agent's DNS sockets; opening new ones"))
-            .ok()?
-    });
-    let serving = run(socket, &layout, inherited);
+    let serving = run(socket, &layout);
     let dropped = copepod_daemons::keep_capabilities(&[]);
     let runtime = dropped.and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
     match runtime.and_then(|runtime| runtime.block_on(task::exit_on_panic("DNS control", serving))) {
@@ -119,21 +107,16 @@ pub fn main(arguments: &[OsString]) -> u8 {
     }
 }
 
-fn parse(arguments: &[OsString]) -> Option<(&Path, NetworkLayout, Option<u32>)> {
-    let ([socket, address, domain], rest) = arguments.split_first_chunk::<3>()?;
+fn parse(arguments: &[OsString]) -> Option<(&Path, NetworkLayout)> {
+    let [socket, address, domain] = arguments else { return None };
     let dns = address.to_str()?.parse().ok()?;
     let layout = NetworkLayout { dns, domain: domain.to_str()?.to_owned(), ..NetworkLayout::default() };
-    let former_agent = match rest {
-        [] => None,
-        [pid] => Some(pid.to_str()?.parse().ok()?),
-        _ => return None,
-    };
-    Some((Path::new(socket), layout, former_agent))
+    Some((Path::new(socket), layout))
 }
 
-async fn run(socket: &Path, layout: &NetworkLayout, inherited: Option<DnsSockets>) -> io::Result<()> {
+async fn run(socket: &Path, layout: &NetworkLayout) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
-    let service = Arc::new(DnsService::new(layout, RESOLV_CONF.into(), inherited));
+    let service = Arc::new(DnsService::new(layout, RESOLV_CONF.into()));
     let mut agents = JoinSet::new();
     loop {
         tokio::select! {
@@ -160,27 +143,14 @@ async fn hear(mut link: ControlLink, service: Arc<DnsService>) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::{control::DnsUpdate, question};
 
     #[tokio::test]
-    async fn a_query_between_two_agents_waits_in_the_inherited_socket() {
+    async fn a_successor_listens_at_the_port_of_the_running_server() {
         let layout = NetworkLayout { dns: Ipv4Addr::new(127, 0, 53, 7), ..NetworkLayout::default() };
-        let agent = FormerAgent::open(std::process::id()).unwrap();
-        assert!(agent.dns_sockets(layout.dns).unwrap().is_none());
-        let listener = tokio::net::TcpListener::bind((layout.dns, 0)).await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let datagrams = UdpSocket::bind(address).await.unwrap();
-        let service = DnsService::new(&layout, PathBuf::new(), agent.dns_sockets(layout.dns).unwrap());
-        drop((listener, datagrams));
+        let running = DnsService::new(&layout, PathBuf::new());
+        let port = running.obey(DnsRequest::Listen(0)).unwrap().port.unwrap();
 
-        let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        client.connect(address).await.unwrap();
-        client.send(&question(&layout.domain)).await.unwrap();
-        assert_eq!(service.obey(DnsRequest::Listen(0)).unwrap().port, Some(address.port()));
-        service.obey(DnsRequest::Update(DnsUpdate { is_whole: true, ..DnsUpdate::default() })).unwrap();
-        tokio::time::timeout(Duration::from_secs(60), client.recv(&mut [0; 512])).await.unwrap().unwrap();
-
-        let successor = DnsService::new(&layout, PathBuf::new(), None);
-        assert_eq!(successor.obey(DnsRequest::Listen(address.port())).unwrap().port, Some(address.port()));
+        let successor = DnsService::new(&layout, PathBuf::new());
+        assert_eq!(successor.obey(DnsRequest::Listen(port)).unwrap().port, Some(port));
     }
 }

@@ -34,7 +34,6 @@ use super::{
     forwarder::{framed, send},
     fqdn, lookup_key,
     nameservers::{HostNameservers, RELOAD_INTERVAL},
-    predecessor::DnsSockets,
     search_path::{self, DnsSearchPath, SearchResult},
     shares::{ClientShares, ShareLimits},
     soa_record,
@@ -99,15 +98,11 @@ pub struct RunningDnsServer {
 }
 
 impl DnsServer {
-    /// Begins to answer at the inherited sockets, or else at `port` if that is possible. From then on a predecessor at that
-    /// port gets no new query.
-    pub fn listen(self: &Arc<Self>, port: u16, inherited: Option<DnsSockets>) -> io::Result<RunningDnsServer> {
+    /// Begins to answer, at `port` if that is possible. From then on a predecessor at that port gets no new query.
+    pub fn listen(self: &Arc<Self>, port: u16) -> io::Result<RunningDnsServer> {
         self.upstream.reload_servers();
         let thread = DiskFreeThread::start("dns")?;
-        let DnsSockets { datagrams, listener } = match inherited {
-            Some(sockets) => sockets.shared_with_successors()?,
-            None => open_sockets(self.layout.dns, port)?,
-        };
+        let (datagrams, listener) = open_sockets(self.layout.dns, port)?;
         let port = listener.local_addr()?.port();
         let reloads = task::essential("resolv.conf reloads", self.clone().reload_servers());
 
@@ -408,7 +403,7 @@ impl DnsServer {
 }
 
 /// Opens a UDP and a TCP socket at the same port.
-fn open_sockets(address: Ipv4Addr, port: u16) -> io::Result<DnsSockets> {
+fn open_sockets(address: Ipv4Addr, port: u16) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let open = |port: u16| {
         let address = SocketAddr::from((address, port));
         let listener = succession::shared_socket(address, Type::STREAM)?;
@@ -420,7 +415,7 @@ fn open_sockets(address: Ipv4Addr, port: u16) -> io::Result<DnsSockets> {
         listener.listen(BACKLOG)?;
         succession::prefer_successor(&datagrams);
         succession::prefer_successor(&listener);
-        Ok(DnsSockets { datagrams: datagrams.into(), listener: listener.into() })
+        Ok((datagrams.into(), listener.into()))
     };
     // With port zero, the kernel chooses a free one.
     (0..TRIES).fold(open(port), |opened: io::Result<_>, _| opened.or_else(|_| open(0)))

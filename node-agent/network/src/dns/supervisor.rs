@@ -8,7 +8,6 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
-    process::Stdio,
     sync::Arc,
     time::Duration,
 };
@@ -20,7 +19,6 @@ use tokio::process::Command;
 use super::{
     control::{DnsRequest, DnsStatus, DnsUpdate},
     daemon::DnsService,
-    predecessor::FormerAgent,
     search_path::DnsSearchPath,
 };
 use crate::{NetworkLayout, PodIsolation, Service, error::NetworkError};
@@ -43,28 +41,6 @@ pub enum DnsPlacement {
     Daemon { socket: PathBuf, cgroup: String },
     /// In this process, for trials and tests. The file names the servers for names outside the cluster.
     InProcess { resolv_conf: PathBuf },
-}
-
-impl DnsPlacement {
-    /// If the parent of this process is an agent that serves DNS itself, starts the process that will take over from it.
-    pub async fn stand_by_for_parent(&self, layout: &NetworkLayout) -> io::Result<()> {
-        let DnsPlacement::Daemon { socket, cgroup } = self else { return Ok(()) };
-        let pid = std::os::unix::process::parent_id();
-        let agent = FormerAgent::open(pid)?;
-        if agent.dns_sockets(layout.dns)?.is_none() {
-            return Ok(());
-        }
-        let mut command = daemon_command(socket, layout)?;
-        // The agent reads the output of this process to its end.
-        command.arg(pid.to_string()).stdout(Stdio::null()).stderr(agent.stderr()?);
-        copepod_daemons::start(command, socket, cgroup, || ControlLink::connect(socket)).await.map(drop)
-    }
-}
-
-fn daemon_command(socket: &Path, layout: &NetworkLayout) -> io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg("dns").arg(socket).arg(layout.dns.to_string()).arg(&layout.domain);
-    Ok(command)
 }
 
 type ServiceChanges = BTreeMap<Arc<str>, Option<Arc<Service>>>;
@@ -211,7 +187,7 @@ impl DnsSupervisor {
         let link = match self.placement.clone() {
             DnsPlacement::Daemon { socket, cgroup } => self.find_or_start(&socket, &cgroup).await,
             DnsPlacement::InProcess { resolv_conf } => {
-                self.prepare(ServerLink::InProcess(DnsService::new(&self.layout, resolv_conf, None))).await
+                self.prepare(ServerLink::InProcess(DnsService::new(&self.layout, resolv_conf))).await
             }
         };
         let what = format!("starting the DNS server at {}", self.layout.dns);
@@ -238,7 +214,8 @@ impl DnsSupervisor {
                 };
             }
         }
-        let command = daemon_command(socket, &self.layout)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("dns").arg(socket).arg(self.layout.dns.to_string()).arg(&self.layout.domain);
         let started = copepod_daemons::start(command, socket, cgroup, || ControlLink::connect(socket)).await?;
         let successor = self.prepare(ServerLink::Daemon(started)).await?;
         if let Some(mut former) = former
