@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use copepod_api::{
+    Gate,
     json::set_field,
     node::{
         cloud_provider::{PROVIDED_NODE_IP, UNINITIALIZED_TAINT},
@@ -24,8 +25,8 @@ use serde_json::{Value, json};
 
 use crate::config::AgentConfig;
 
-/// Tells the scheduler that this agent admits pods under pressure. The value is the `kubeletVersion`, so that it no
-/// longer matches after a rollback to an agent that rejects them.
+/// Tells the scheduler of the previous release that this agent admits pods under pressure. The value must be the
+/// `kubeletVersion`.
 const ADMITS_UNDER_PRESSURE: &str = "copepod.io/admits-under-pressure";
 
 /// The Node object for the first message of a session, without its conditions (`node_conditions`).
@@ -79,7 +80,9 @@ pub fn node_object(config: &AgentConfig, node: &NodeInfo, runtime: &str) -> Valu
         ["metadata", "annotations", OFFLINE_GRACE_ANNOTATION],
         config.settings.offline_grace_period.as_secs().to_string().into(),
     );
-    set_field(&mut node, ["metadata", "annotations", ADMITS_UNDER_PRESSURE], json!(version));
+    if Gate::ImpliedCapabilities.is_needed() {
+        set_field(&mut node, ["metadata", "annotations", ADMITS_UNDER_PRESSURE], json!(version));
+    }
     if let Some(shares) = shares_images {
         set_field(&mut node, ["metadata", "annotations", SHARES_IMAGES], shares.to_string().into());
     }

@@ -15,7 +15,7 @@ mod usage;
 use std::{collections::VecDeque, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use copepod_api::{Revision, Timestamp};
+use copepod_api::Timestamp;
 use copepod_binaries::from_this_build;
 use copepod_cluster_client::{ApiClient, RenewalByKey, ServerDialer};
 use copepod_host::stalls::AgentWork;
@@ -34,7 +34,6 @@ use tonic::transport::Channel;
 
 use self::{
     connect_backoff::{ConnectBackoff, SessionEnd},
-    generation_check::ServerStanding,
     updates::{AppliedPoint, SessionUpdate, UpdateProgress, UpdateQueues},
     usage::UsagePatcher,
 };
@@ -58,9 +57,6 @@ const BATCH_BYTES: usize = 2 * 1024;
 
 /// Servers end the session at a message of more than 4 MiB, and the next session would send it again.
 const SENT_BYTES_MAX: usize = 4_000_000;
-
-/// Older servers do not bound the objects that they compose, and may exceed gRPC's default limit of 4 MiB.
-const RECEIVED_BYTES_MAX: usize = 1 << 30;
 
 /// The number of removed volumes in one message.
 const VOLUMES_MAX: usize = 1_000;
@@ -236,9 +232,9 @@ async fn run_session(session: &ControlPlaneSession, server: &str, tries: &mut Co
         Ok(Err(error)) => return SessionEnd::Refused(error),
         Err(_) => return SessionEnd::Unanswered,
     };
-    let mut client = NodesClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
+    let mut client = NodesClient::new(channel.clone());
     let (outbox, outbound) = mpsc::channel(OUTBOX);
-    let AppliedPoint { revision, mark, .. } = session.updates.applied_point();
+    let AppliedPoint { revision, mark } = session.updates.applied_point();
     let hello = Hello { node: session.reports.node_object().to_string().into(), revision, mark: Some(mark) };
     if outbox.send(message(from_node::Message::Hello(hello))).await.is_err() {
         return SessionEnd::Refused("the connection closed".into());
@@ -255,17 +251,16 @@ async fn run_session(session: &ControlPlaneSession, server: &str, tries: &mut Co
         Ok(Err(status)) => return refusal(session, server, status).await,
         Err(_) => return SessionEnd::Unanswered,
     };
-    let standing = match generation_check::check_response(&*session.dial, &metadata) {
-        Ok(standing) => standing,
-        Err(why) => return SessionEnd::Refused(why),
-    };
+    if let Err(why) = generation_check::check_acceptance(&*session.dial, &metadata) {
+        return SessionEnd::Refused(why);
+    }
     if session.dial.follow_authority(server, &metadata).await {
         tracing::info!(server, "the cluster's CA has changed; reconnecting with a new certificate");
         return SessionEnd::Redirect(server.to_owned());
     }
     session.api.set_authority(session.dial.authority());
     session.api.connect(Some(channel.clone()));
-    let mut open = OpenSession::new(session, server, &channel, answer_max, standing);
+    let mut open = OpenSession::new(session, server, &channel, answer_max);
     let end = exchange_messages(&mut open, outbox, inbound).await;
     session.api.connect(None);
     if open.is_welcome {
@@ -294,9 +289,6 @@ struct OpenSession<'a> {
     /// Whether the first delta was applied, which says what is assigned to this node.
     has_assignments: bool,
     delta_parts: Delta,
-    standing: ServerStanding,
-    /// The servers that an unproven server has named. They would replace the right ones.
-    unproven_servers: Vec<String>,
     updates: mpsc::Sender<SessionUpdate>,
     progress: watch::Receiver<UpdateProgress>,
 }
@@ -307,7 +299,6 @@ impl<'a> OpenSession<'a> {
         server: &'a str,
         channel: &'a Channel,
         answer_max: Duration,
-        standing: ServerStanding,
     ) -> OpenSession<'a> {
         let (updates, progress) = session.updates.open();
         OpenSession {
@@ -322,8 +313,6 @@ impl<'a> OpenSession<'a> {
             is_welcome: false,
             has_assignments: false,
             delta_parts: Delta::default(),
-            standing,
-            unproven_servers: Vec::new(),
             updates,
             progress,
         }
@@ -373,20 +362,10 @@ impl<'a> OpenSession<'a> {
             self.silence_deadline = Instant::now() + silence_max(self.heartbeat_interval);
             self.session.reports.statuses.set_start_delay(pause(self.heartbeat_interval));
         }
-        match self.standing {
-            ServerStanding::Current => self.follow(&welcome.servers, !self.is_welcome),
-            ServerStanding::Unproven => self.unproven_servers.clone_from(&welcome.servers),
-        }
-        self.usage.is_enabled = welcome.accepts_patches;
-        self.is_welcome = true;
-    }
-
-    /// Takes this server, and those that it names, for the cluster's.
-    fn follow(&self, servers: &[String], is_first: bool) {
-        if is_first {
+        if !std::mem::replace(&mut self.is_welcome, true) {
             tracing::info!(server = self.server, "session begins");
         }
-        self.session.dial.learn(servers);
+        self.session.dial.learn(&welcome.servers);
         self.session.set_connection_state(AgentConnectionState::Connected { server: self.server.to_owned() });
     }
 
@@ -399,13 +378,6 @@ impl<'a> OpenSession<'a> {
                 return Err(SessionEnd::Broken(format!("invalid update from the server: {error}")));
             }
         };
-        if self.standing == ServerStanding::Unproven {
-            let dial = &*self.session.dial;
-            let own = Revision(self.session.updates.applied_point().last_applied);
-            generation_check::check_revision(dial, Revision(delta.revision), own).map_err(SessionEnd::Refused)?;
-            self.follow(&self.unproven_servers, true);
-            self.standing = ServerStanding::Current;
-        }
         self.pass_on(SessionUpdate::Delta(delta));
         Ok(())
     }

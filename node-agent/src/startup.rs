@@ -32,6 +32,9 @@ const SAID_EVERY: u32 = 120;
 /// A new route to the servers is noticed within ten seconds.
 const DETECT_EVERY: u64 = 20;
 
+/// Clusters that were founded below this level have pods that may depend on running without an AppArmor profile.
+const APP_ARMOR_BY_DEFAULT: ClusterLevel = ClusterLevel(3);
+
 /// Runs a node on this machine until `stop`, and reports its state to `connection_state`.
 pub async fn run(
     config: AgentConfig,
@@ -50,7 +53,7 @@ pub async fn run(
         tracing::info!(%error, "failed to enable memory overcommit; large allocations may fail in containers");
     }
     config.tries_machine = config.settings.runtime() == RuntimeChoice::Embedded;
-    let app_armor = default_app_armor_profile(&config, membership.was_founded_at(ClusterLevel::THREE)).await;
+    let app_armor = default_app_armor_profile(&config, membership.was_founded_at(APP_ARMOR_BY_DEFAULT)).await;
     Arc::make_mut(&mut config.settings).default_app_armor_profile = Some(app_armor);
     let host = Arc::new(LinuxHost { data_dir: config.data_dir.clone(), images_dir: config.images_dir.clone() });
     let network = config.network_settings();

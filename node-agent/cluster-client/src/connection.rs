@@ -61,7 +61,7 @@ pub trait ServerDialer: Send + Sync + 'static {
         None
     }
     /// Replaces that, also for later starts.
-    fn keep_generation(&self, _generation: Option<SealedGeneration>) {}
+    fn keep_generation(&self, _generation: SealedGeneration) {}
     /// When the node's client certificate expires.
     fn certificate_expiry(&self) -> Option<copepod_api::Timestamp> {
         None

@@ -236,7 +236,8 @@ impl NodeIdentity {
         let channel = self.connect(server, tls).await.map_err(|failure| tonic::Status::unavailable(failure.why))?;
         let mut client = NodesClient::new(channel);
         let certificate_request = request(key_pem, &self.name).map_err(tonic::Status::internal)?;
-        let request = JoinRequest { token, node_name: self.name.clone(), certificate_request, knows_networks: true };
+        let knows_networks = copepod_api::Gate::ImpliedCapabilities.is_needed();
+        let request = JoinRequest { token, node_name: self.name.clone(), certificate_request, knows_networks };
         Ok(client.join(copepod_binaries::from_this_build(request)).await?.into_inner())
     }
 
@@ -338,8 +339,8 @@ impl ServerDialer for NodeIdentity {
         lock(&self.current).saved.generation.as_ref()?.parse().ok()
     }
 
-    fn keep_generation(&self, generation: Option<SealedGeneration>) {
-        let generation = generation.map(|generation| generation.to_string());
+    fn keep_generation(&self, generation: SealedGeneration) {
+        let generation = Some(generation.to_string());
         let mut current = lock(&self.current);
         if current.saved.generation == generation {
             return;

@@ -9,7 +9,7 @@ use crate::api_client::ApiClient;
 
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Fails without a session, and with a leader of version 0.2.0.
+/// Fails without a session.
 async fn call(api: &ApiClient, request: CheckPeersRequest) -> Result<CheckPeersReply, BackendError> {
     let channel = api.channel().ok_or_else(|| BackendError("the agent is not connected".to_owned()))?;
     match tokio::time::timeout(ANSWER_MAX, NodesClient::new(channel).check_peers(request)).await {

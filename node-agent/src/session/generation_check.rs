@@ -1,20 +1,12 @@
 //! Keeps the node from obeying the former servers of a cluster that was recovered or restored.
 
-use copepod_api::{ClusterGeneration, GenerationRelation, Revision};
+use copepod_api::{ClusterGeneration, ClusterLevel, GenerationRelation};
+use copepod_binaries::running_build;
 use copepod_cluster_client::{SealedGeneration, ServerDialer};
 use tonic::metadata::MetadataMap;
 
 const JOIN_AGAIN: &str = "If that server is the right one, delete identity/membership.json in the agent's data directory \
                           and start it with a new token; its volumes stay";
-
-/// Whether a server may give this node its assignments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServerStanding {
-    Current,
-    /// The server names no generation, as up to version 0.2.0, and the cluster has had more than one. The revision of the
-    /// first delta decides.
-    Unproven,
-}
 
 pub fn name_generation(dial: &dyn ServerDialer, request: &mut MetadataMap) {
     if let Some(Ok(known)) = dial.generation().map(|known| known.to_string().parse()) {
@@ -22,24 +14,40 @@ pub fn name_generation(dial: &dyn ServerDialer, request: &mut MetadataMap) {
     }
 }
 
-/// Judges a server by its response to the request for a session, and remembers its generation. An error says why it is refused.
-pub fn check_response(dial: &dyn ServerDialer, response: &MetadataMap) -> Result<ServerStanding, String> {
-    let named = response.get(SealedGeneration::METADATA).and_then(|text| text.to_str().ok()?.parse().ok());
-    let standing = judge(named.as_ref(), dial.generation().as_ref())?;
-    if named.is_some() {
-        dial.keep_generation(named);
+/// Judges a server that has accepted a session. Without a generation, it could be a former server.
+pub fn check_acceptance(dial: &dyn ServerDialer, response: &MetadataMap) -> Result<(), String> {
+    if named_in(response).is_none() {
+        return Err(format!(
+            "the server is still joining its cluster, or it is older than {} and you must install Copepod {} on it",
+            ClusterLevel::PREVIOUS_RELEASE,
+            running_build().version
+        ));
     }
-    Ok(standing)
+
+    check_response(dial, response)
 }
 
-fn judge(named: Option<&SealedGeneration>, known: Option<&SealedGeneration>) -> Result<ServerStanding, String> {
-    let Some(SealedGeneration { generation: known, .. }) = known else { return Ok(ServerStanding::Current) };
-    let Some(SealedGeneration { generation: named, .. }) = named else {
-        return Ok(if known.number > 0 { ServerStanding::Unproven } else { ServerStanding::Current });
-    };
+/// Checks and remembers the generation in a response, if there is one. An error says why the server is refused.
+pub fn check_response(dial: &dyn ServerDialer, response: &MetadataMap) -> Result<(), String> {
+    let Some(named) = named_in(response) else { return Ok(()) };
+    if let Some(known) = dial.generation() {
+        judge(&named.generation, &known.generation)?;
+    }
+
+    dial.keep_generation(named);
+    Ok(())
+}
+
+fn named_in(response: &MetadataMap) -> Option<SealedGeneration> {
+    response.get(SealedGeneration::METADATA)?.to_str().ok()?.parse().ok()
+}
+
+fn judge(named: &ClusterGeneration, known: &ClusterGeneration) -> Result<(), String> {
     match named.relation_to(known) {
-        GenerationRelation::Same | GenerationRelation::Later => Ok(ServerStanding::Current),
-        GenerationRelation::Earlier => Err(superseded()),
+        GenerationRelation::Same | GenerationRelation::Later => Ok(()),
+        GenerationRelation::Earlier => {
+            Err(format!("the server has the state from before the cluster was recovered or restored. {JOIN_AGAIN}"))
+        }
         GenerationRelation::OtherCluster => Err(format!(
             "the server belongs to cluster {}, and this node to cluster {}. {JOIN_AGAIN}",
             named.cluster_id, known.cluster_id
@@ -47,36 +55,66 @@ fn judge(named: Option<&SealedGeneration>, known: Option<&SealedGeneration>) -> 
     }
 }
 
-/// Judges an unproven server by the revision that it has sent. Revisions jump with each recovery, in every version.
-pub fn check_revision(dial: &dyn ServerDialer, sent: Revision, own: Revision) -> Result<(), String> {
-    match ClusterGeneration::jumps_before(sent).cmp(&ClusterGeneration::jumps_before(own)) {
-        std::cmp::Ordering::Less => return Err(superseded()),
-        std::cmp::Ordering::Equal => (),
-        // An earlier release has recovered the cluster. Its generation is not known until that is upgraded.
-        std::cmp::Ordering::Greater => dial.keep_generation(None),
-    }
-    Ok(())
-}
-
-fn superseded() -> String {
-    format!("the server has the state from before the cluster was recovered or restored. {JOIN_AGAIN}")
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
+    use copepod_cluster_client::ServerTlsStream;
+    use tonic::transport::Channel;
+
     use super::*;
+
+    /// A node that only remembers a generation.
+    #[derive(Default)]
+    struct Node(Mutex<Option<SealedGeneration>>);
+
+    #[tonic::async_trait]
+    impl ServerDialer for Node {
+        fn servers(&self) -> Vec<String> {
+            Vec::new()
+        }
+
+        fn learn(&self, _: &[String]) {}
+
+        async fn dial(&self, _: &str) -> Result<Channel, String> {
+            Err("no network".to_owned())
+        }
+
+        async fn open(&self, _: &str) -> Result<ServerTlsStream, String> {
+            Err("no network".to_owned())
+        }
+
+        fn generation(&self) -> Option<SealedGeneration> {
+            self.0.lock().unwrap().clone()
+        }
+
+        fn keep_generation(&self, generation: SealedGeneration) {
+            *self.0.lock().unwrap() = Some(generation);
+        }
+    }
 
     #[test]
     fn a_node_follows_the_latest_generation_of_its_own_cluster() {
-        let standing = |named: &str, known: &str| {
-            let read = |text: &str| format!("{text} seal").parse().ok();
-            judge(read(named).as_ref(), read(known).as_ref()).ok()
+        let node = Node::default();
+        let accept = |generation: &str| {
+            let mut response = MetadataMap::new();
+            response.insert(SealedGeneration::METADATA, format!("{generation} seal").parse().unwrap());
+            check_acceptance(&node, &response)
         };
-        for (named, known) in [("ab.5", "ab.5"), ("ab.6", "ab.5"), ("ab.5", ""), ("", ""), ("", "ab.0")] {
-            assert_eq!(standing(named, known), Some(ServerStanding::Current), "{named} beside {known}");
+
+        for generation in ["ab.5", "ab.5", "ab.6"] {
+            assert_eq!(accept(generation), Ok(()), "{generation}");
         }
-        assert_eq!(standing("", "ab.5"), Some(ServerStanding::Unproven));
-        assert_eq!(standing("ab.4", "ab.5"), None);
-        assert_eq!(standing("cd.9", "ab.5"), None);
+        assert!(accept("ab.5").unwrap_err().contains("from before the cluster was recovered"));
+        assert!(accept("cd.9").unwrap_err().contains("belongs to cluster cd, and this node to cluster ab"));
+        assert_eq!(node.generation().unwrap().generation.to_string(), "ab.6");
+    }
+
+    #[test]
+    fn only_a_refusal_may_come_without_a_generation() {
+        let node = Node::default();
+
+        assert_eq!(check_response(&node, &MetadataMap::new()), Ok(()));
+        assert!(check_acceptance(&node, &MetadataMap::new()).unwrap_err().contains("install Copepod"));
     }
 }

@@ -47,7 +47,6 @@ pub struct AppliedPoint {
     pub revision: u64,
     /// That of the last delta that was applied.
     pub mark: HistoryMark,
-    pub last_applied: u64,
 }
 
 type OpenedQueue = (mpsc::Receiver<SessionUpdate>, watch::Sender<UpdateProgress>);
@@ -161,8 +160,7 @@ impl UpdateApplier {
     }
 
     fn applied_point(&self, mark: HistoryMark) -> AppliedPoint {
-        let view = self.view.current();
-        AppliedPoint { revision: view.resume_revision(), mark, last_applied: view.revision() }
+        AppliedPoint { revision: self.view.current().resume_revision(), mark }
     }
 
     /// Every node knows the routes of all nodes, its own included. If its own is removed, the node was deleted.

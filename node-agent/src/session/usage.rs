@@ -92,17 +92,13 @@ impl UsageSampler {
 /// Replaces the usage of the pods in each heartbeat of one session by its difference from the previous heartbeat.
 #[derive(Default)]
 pub(super) struct UsagePatcher {
-    /// Whether the server accepts patches. Those up to version 0.3.0 do not.
-    pub is_enabled: bool,
     previous: Bytes,
 }
 
 impl UsagePatcher {
     pub fn shorten(&mut self, mut heartbeat: Heartbeat) -> Heartbeat {
         let previous = std::mem::replace(&mut self.previous, heartbeat.pods.clone());
-        if self.is_enabled
-            && let Some(patch) = byte_patch::diff(&previous, &heartbeat.pods)
-        {
+        if let Some(patch) = byte_patch::diff(&previous, &heartbeat.pods) {
             heartbeat.pods = Bytes::new();
             heartbeat.pods_patch = Some(patch.into());
         }
@@ -115,14 +111,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usage_is_patched_after_the_first_heartbeat_if_the_server_accepts_that() {
+    fn usage_is_patched_after_the_first_heartbeat() {
         let full = Heartbeat { pods: Bytes::from_static(b"usage"), ..Heartbeat::default() };
         let unchanged = Heartbeat { pods_patch: Some(Bytes::new()), ..Heartbeat::default() };
 
-        for (is_enabled, second) in [(false, &full), (true, &unchanged)] {
-            let mut patcher = UsagePatcher { is_enabled, ..UsagePatcher::default() };
-            assert_eq!(patcher.shorten(full.clone()), full);
-            assert_eq!(patcher.shorten(full.clone()), *second);
-        }
+        let mut patcher = UsagePatcher::default();
+        assert_eq!(patcher.shorten(full.clone()), full);
+        assert_eq!(patcher.shorten(full), unchanged);
     }
 }

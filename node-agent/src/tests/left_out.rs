@@ -43,12 +43,3 @@ async fn a_pod_runs_on_when_its_new_version_cannot_be_decoded() {
     cluster.until_event("FailedToDecode", "Pod/web").await;
     assert_eq!(world.runtime.running(), ["u1-a-0"]);
 }
-
-#[tokio::test]
-async fn an_object_of_an_older_server_may_exceed_the_default_limit_of_messages() {
-    let mut world = AgentTestWorld::new().await;
-    let mut cluster = world.session().await;
-    let large = json!({"kind": "Neighbour", "metadata": {"name": "n2"}, "padding": "x".repeat(5 << 20)});
-    cluster.tell(7, true, &[large]).await;
-    cluster.acknowledged(7).await;
-}

@@ -338,6 +338,13 @@ pub struct TestServerSession {
 
 type Outbound<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// The response of a server that accepts a session.
+fn accepted(messages: Outbound<ToNode>) -> Response<Outbound<ToNode>> {
+    let mut response = Response::new(messages);
+    response.metadata_mut().insert(copepod_cluster_client::SealedGeneration::METADATA, "ab.0 seal".parse().unwrap());
+    response
+}
+
 #[tonic::async_trait]
 impl Nodes for Front {
     type SessionStream = Outbound<ToNode>;
@@ -374,7 +381,7 @@ impl Nodes for Front {
         };
         if let Some(leader) = self.redirect.clone() {
             let message = ToNode { message: Some(to_node::Message::Redirect(Redirect { leader })) };
-            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(message)))));
+            return Ok(accepted(Box::pin(tokio_stream::once(Ok(message)))));
         }
         let (down, outbound) = mpsc::channel(16);
         let welcome = Welcome { heartbeat_milliseconds: 100, ..Welcome::default() };
@@ -402,7 +409,7 @@ impl Nodes for Front {
         // A cut ends the stream, as a broken connection would.
         let mut cut = self.tunnels.cut.subscribe();
         let until = async move { cut.changed().await.unwrap_or(()) };
-        Ok(Response::new(Box::pin(ReceiverStream::new(outbound).take_until(Box::pin(until)))))
+        Ok(accepted(Box::pin(ReceiverStream::new(outbound).take_until(Box::pin(until)))))
     }
 
     async fn tunnel(&self, request: Request<Streaming<TunnelData>>) -> Result<Response<Outbound<TunnelData>>, Status> {

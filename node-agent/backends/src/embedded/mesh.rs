@@ -175,7 +175,7 @@ impl MeshManager {
         let names = named(&keyless)?;
         Some(format!(
             "pods cannot reach {names}: the traffic must be encrypted, and no WireGuard key is known for them; upgrade \
-             their agents and the servers, or set `encryption: never` on both sides"
+             their agents, or set `encryption: never` on both sides"
         ))
     }
 

@@ -52,7 +52,7 @@ pub(super) async fn join(
                 token: text.to_owned(),
                 node_name: config.name.clone(),
                 certificate_request,
-                knows_networks: true,
+                knows_networks: copepod_api::Gate::ImpliedCapabilities.is_needed(),
             };
             NodesClient::new(channel).join(copepod_binaries::from_this_build(request)).await
         };

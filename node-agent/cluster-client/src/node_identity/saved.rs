@@ -31,7 +31,7 @@ pub(super) struct SavedIdentity {
     pub certificate: String,
     pub authority: String,
     pub servers: Vec<String>,
-    /// The layout of the cluster's network; `None` if the server is of a former version and did not send it.
+    /// The layout of the cluster's network. Files from before it could be configured have none, and get the default.
     #[serde(default)]
     pub network: Option<SavedNetwork>,
     /// The last `--server`. A new one is tried first.
@@ -100,9 +100,7 @@ impl SavedIdentity {
         if reply.authority != self.authority {
             self.former_authorities.extend(fingerprints(&self.authority));
         }
-        // The layout never changes, and servers of former versions do not send it.
-        let network = reply.network.map(|it| SavedNetwork { pods: it.pods, services: it.services, domain: it.domain });
-        self.network = network.or(self.network.take());
+        self.network = reply.network.map(|it| SavedNetwork { pods: it.pods, services: it.services, domain: it.domain });
         self.founding_level = self.founding_level.max(reply.founding_level);
         (self.certificate, self.authority) = (reply.certificate, reply.authority);
         self.set_servers(reply.servers);

@@ -82,7 +82,6 @@ impl Site {
         let annotations = json!({"adopt.copepod.io/nginx": "true", "adopt.copepod.io/traefik": "true"});
         let class = json!({"metadata": {"annotations": annotations}, "spec": {"controller": "copepod.io/gateway"}});
         site.store(INGRESS_CLASSES, "/copepod", Some(class));
-        site.store(CONFIG_MAPS, "kube-system/copepod-upgrade", Some(json!({"data": {"level": "2"}})));
         site.service("web", &[pod("web").await]);
         site.service("other", &[pod("other").await]);
         site

@@ -96,7 +96,7 @@ impl PodStreams {
         wanted: StdioOptions,
     ) -> Result<AttachedProcess, Status> {
         if !request.may_switch_user {
-            return Err(Status::bad_request("the servers need an upgrade to run a command as another user"));
+            return Err(Status::bad_request("the server has not allowed the command to run as another user"));
         }
         let Some(([_, requested], command @ [_, ..])) = request.command.split_first_chunk::<2>() else {
             return Err(Status::bad_request("specify a user and a command"));

@@ -85,9 +85,7 @@ impl ServingCertificate {
         let asked = RenewRequest { certificate_request, serving_address: self.address.to_string() };
         let mut client = NodesClient::new(leader);
         let reply = tokio::time::timeout(ANSWER_MAX, client.renew(asked)).await.map_err(|_| "no response")?;
-        let certificate = reply.map_err(|status| status.message().to_owned())?.into_inner().certificate;
-        // Servers of former versions issue one for clients.
-        if is_for_servers(&certificate) { Ok(certificate) } else { Err("the server runs an older version".to_owned()) }
+        Ok(reply.map_err(|status| status.message().to_owned())?.into_inner().certificate)
     }
 
     fn self_signed_certificate(&self, key: &rcgen::KeyPair) -> Result<IssuedCertificate, String> {
@@ -100,12 +98,6 @@ impl ServingCertificate {
 /// One that is not valid yet is from a server whose clock was ahead.
 fn is_due(certificate_pem: &str, now: Timestamp) -> bool {
     is_renewal_due(certificate_pem, now) || ServerCertificate::read(certificate_pem).is_ok_and(|it| it.not_before > now)
-}
-
-fn is_for_servers(certificate_pem: &str) -> bool {
-    let Ok((_, pem)) = parse_x509_pem(certificate_pem.as_bytes()) else { return false };
-    let Ok((_, certificate)) = parse_x509_certificate(&pem.contents) else { return false };
-    certificate.extended_key_usage().ok().flatten().is_some_and(|usage| usage.value.server_auth)
 }
 
 fn has_ended(certificate_pem: &str) -> bool {
@@ -121,14 +113,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clients_certificate_is_not_shown_for_a_servers() {
+    fn a_new_certificate_has_not_ended_and_a_missing_one_has() {
         let (authority, now, hour) =
             (CertificateAuthority::create(Timestamp::now()).unwrap(), Timestamp::now(), AGAIN * 60);
         let key = rcgen::KeyPair::generate().unwrap();
         let request = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
-        let client = authority.sign_request(&request, "n", "g", now, hour).unwrap();
         let server = authority.sign_serving(&request, ("n", "g"), [192, 0, 2, 1].into(), now, hour).unwrap();
-        assert_eq!([&client, &server].map(|it| is_for_servers(it)), [false, true]);
         assert!(!has_ended(&server) && has_ended(""));
     }
 }
