@@ -152,7 +152,7 @@ impl KubeletDirectory {
     }
 
     /// The uids of the pods that are shown.
-    pub fn shown_pods(&self) -> Vec<String> {
+    pub(crate) fn shown_pods(&self) -> Vec<String> {
         let own = entries(&self.join(PODS)).into_iter().filter(|pod| pod.join(MARKER).exists());
         own.filter_map(|pod| Some(pod.file_name()?.to_str()?.to_owned())).collect()
     }

@@ -40,7 +40,6 @@ impl PodWorkers {
     pub async fn start(parts: WorkerParts, view: NodeViewReader) -> Result<Arc<PodWorkers>, RuntimeError> {
         let found = parts.runtime.list().await?;
         checkpoints::remove_legacy_volumes(&parts.node.data_dir.join("pods"), &found);
-        parts.volumes.hide_removed_pods();
         let workers = PodWorkers {
             parts: Arc::new(parts),
             applied: Mutex::new(view.current()),

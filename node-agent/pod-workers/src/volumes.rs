@@ -65,11 +65,6 @@ impl PodVolumes {
         copepod_volumes::has_any(pod) || self.csi.shows_pods()
     }
 
-    /// Must be called before any pod is prepared.
-    pub fn hide_removed_pods(&self) {
-        self.csi.hide_pods_unless(|uid| self.node.pod_dir(uid).exists());
-    }
-
     /// Whether a driver may still have a volume mounted for the pod.
     pub fn has_driver_mounts(&self, uid: &str) -> bool {
         !self.csi.mounts_of(uid).is_empty()

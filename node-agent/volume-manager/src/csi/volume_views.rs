@@ -33,15 +33,6 @@ impl NodeCsi {
         self.directory.hide_pod(uid)
     }
 
-    /// Hides the pods that an agent of an earlier release has removed meanwhile. Blocks.
-    pub fn hide_pods_unless(&self, is_kept: impl Fn(&str) -> bool) {
-        for uid in self.directory.shown_pods().iter().filter(|uid| !is_kept(uid)) {
-            if let Err(error) = self.hide_pod(uid) {
-                tracing::warn!(%error, uid, "failed to unmount the volumes of a former pod in /var/lib/kubelet");
-            }
-        }
-    }
-
     fn kind_and_name(&self, pod: &Pod, volume: &Volume) -> Option<(VolumeViewKind, String)> {
         if volume.empty_dir.is_some() {
             return Some((VolumeViewKind::EmptyDir, volume.name.clone()));
