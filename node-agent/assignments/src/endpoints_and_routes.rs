@@ -50,7 +50,7 @@ struct Counts {
     /// Agents of former versions did not keep the topology hints of slices.
     #[serde(default)]
     has_hints: bool,
-    /// Version 0.1.0 does not write this, and skips what nodes publish for the mesh.
+    /// Missing in a file of version 0.1.0, which did not store what nodes publish for the mesh.
     mesh_nodes: Option<usize>,
 }
 
@@ -216,7 +216,7 @@ impl EndpointsAndRoutes {
     }
 
     /// Converts an endpoint. Its first address identifies it, and further ones are equivalent. Loopback addresses are
-    /// ignored, because they would lead to this machine; servers of former versions accept such slices.
+    /// ignored, because they would lead to this machine; stored slices may have them, although servers reject new ones.
     fn endpoint(&self, message: &nodes::Endpoint) -> Option<(IpAddr, SliceEndpoint)> {
         let endpoint = SliceEndpoint {
             is_ready: message.ready,

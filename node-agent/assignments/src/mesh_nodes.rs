@@ -1,4 +1,4 @@
-//! What nodes have published for the WireGuard mesh. It has a journal of its own, which version 0.1.0 ignores.
+//! What nodes have published for the WireGuard mesh. It has a journal of its own.
 
 use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 

@@ -27,7 +27,7 @@ const CERTIFICATES_PART: u64 = 4;
 /// A file on a tmpfs takes whole pages.
 const PAGE_BYTES: u64 = 4096;
 
-/// The longest file name that older agents wrote, and that they can read after a downgrade.
+/// Longer file names are replaced by a digest. The files outlive an upgrade of the agent, so this must not change.
 const PLAIN_NAME_BYTES_MAX: usize = 251;
 
 /// Every Secret's file has a `_` in its name.
@@ -184,7 +184,7 @@ mod tests {
         keys.iter().for_each(|key| store.put(key, key.name.as_bytes(), false).unwrap());
         let mut again = SecretStore::new(dir.path().into());
         keys.iter().for_each(|key| assert_eq!(again.load(key).unwrap().unwrap(), key.name.as_bytes()));
-        assert_eq!(name(&key("d", &"n".repeat(249))), format!("d_{}", "n".repeat(249)), "as older agents named it");
+        assert_eq!(name(&key("d", &"n".repeat(249))), format!("d_{}", "n".repeat(249)), "the longest plain name");
     }
 
     /// Adds Secrets of 1 MiB to a tmpfs of 64 MiB until one is refused. Returns how many were taken.

@@ -38,7 +38,7 @@ impl NodeView {
         self.revision
     }
 
-    /// The revision after which a new session continues. Older agents did not store what gateways serve.
+    /// The revision after which a new session continues. It is zero if the journal is missing the gateway's routes.
     pub fn resume_revision(&self) -> u64 {
         let has_routes = self.objects.contains_key(&AssignedObjectKey::of::<RouteEntry>("", ALL_ENTRIES));
         if has_routes { self.revision } else { 0 }

@@ -4,7 +4,7 @@
 //! former one would reset those in its queue when it closes. So the kernel is told to give all of them to the socket
 //! that came second. The former process empties its queue, closes, and serves its open connections until they end.
 //!
-//! Passing the sockets themselves would need a protocol on both sides. This way works to and from version 0.1.0 too.
+//! Passing the sockets themselves would need a protocol on both sides. This way works between any two releases.
 
 use std::{
     io,

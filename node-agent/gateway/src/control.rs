@@ -85,7 +85,7 @@ pub async fn obey(
     }
 }
 
-/// A gateway of version 0.1.0 closes at once, so the pause is made here too.
+/// Gateways outlive their agents, so the former one may be of any release. Not all of them pause before they close.
 async fn retire(former: GatewayLink) {
     tokio::time::sleep(SETTLE_TIME).await;
     if let Ok(Err(error)) = tokio::time::timeout(RETIRE_MAX, former.drain()).await {
@@ -161,7 +161,7 @@ impl GatewayLink {
         Ok(())
     }
 
-    /// Tells the gateway how full the disk may get. Gateways of version 0.3.0 and earlier do not know this line.
+    /// Tells the gateway how full the disk may get. Send this only to a gateway that runs the same program.
     pub async fn set_disk_policy(&mut self, policy: DiskPolicy) -> io::Result<()> {
         self.stream.write_all(format!("{DISK}{policy}\n").as_bytes()).await?;
         self.answer().await.map(drop)

@@ -8,7 +8,7 @@ use std::{
 use copepod_daemons::succession;
 use socket2::{Domain, Socket, Type};
 
-/// Where a port is served. IPv6 has a socket of its own, so that the one for IPv4 joins that of version 0.1.0.
+/// Where a port is served. IPv6 has a socket of its own, as in the running gateway that this one takes over from.
 pub fn any_addresses(port: u16) -> impl Iterator<Item = SocketAddr> {
     let has_ipv6 = Socket::new(Domain::IPV6, Type::DGRAM, None).is_ok();
     let ipv6 = has_ipv6.then_some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)));

@@ -94,7 +94,7 @@ impl ImageAccessPolicy {
     /// The access to record after a registry has served the image for this login, or without one.
     pub fn after(&self, before: Option<ImageAccess>, login: Option<&RegistryAuthConfig>) -> Option<ImageAccess> {
         match (before, self.verification) {
-            // All pods may use it anyway, and without a record older versions of the agent see it the same way.
+            // All pods may use it anyway, so it needs no record.
             (None, CredentialVerification::NeverVerify | CredentialVerification::NeverVerifyPreloadedImages) => None,
             (before, _) => Some(before.unwrap_or_else(ImageAccess::preloaded).and(login)),
         }

@@ -109,7 +109,7 @@ pub(crate) async fn open(
         let route = routes::to(*range).output_interface(index).scope(RouteScope::Link).priority(METRIC).build();
         handle.route().add(route).replace().execute().await.map_err(failed("adding a route through WireGuard"))?;
     }
-    // In two halves, because version 0.2.0 takes the link of any default route for the uplink.
+    // In two halves, because `routes::uplink` takes the link of a default route in any table for the uplink.
     for half in layout.families().flat_map(|family| halves(family.family)) {
         let route = routes::to(half).output_interface(index).table_id(WIREGUARD_TABLE).build();
         handle.route().add(route).replace().execute().await.map_err(failed("adding a route through WireGuard"))?;

@@ -153,7 +153,7 @@ fn seen(
         // The container started before this agent did, so its hook has finished.
         post_start: LifecycleHookState::Done,
     });
-    // Agents of former versions reported the id unchanged.
+    // A status that one of the first agents stored has the id unchanged.
     let is_its = |told: &str| told == newest.id || told == public_container_id(&newest.id);
     let told = |known: &ContainerStatus| known.container_id.as_deref()?.strip_prefix(ID_SCHEME).map(is_its);
     let same = known.filter(|known| told(known) == Some(true));

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 
 use super::format::{self, HEAD_BYTES};
 
-/// The deletion of this key marks a file that was rewritten with values missing. Former versions ignore it.
+/// The deletion of this key marks a file that was rewritten with values missing.
 pub const DAMAGED: &str = "damaged";
 
 #[derive(Clone, Default)]

@@ -295,7 +295,7 @@ impl EmbeddedNetworkBackend {
         self.node.set_nodes(Some(own), &split.plain).await
     }
 
-    /// Restarts the agent if the cluster has other ranges now. An agent of 0.1.0 got no ServiceCIDRs.
+    /// Restarts the agent if the cluster has other ranges now. A journal of version 0.1.0 has no ServiceCIDRs.
     fn follow_ranges(&self, known: &mut Known, cluster: &ClusterNetworkState) {
         let added = service_cidrs::added_ranges(cluster.service_cidrs.values().map(|object| &**object));
         known.is_outdated = !cluster.service_cidrs.is_empty() && added != self.added;

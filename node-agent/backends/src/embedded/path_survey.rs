@@ -2,7 +2,7 @@
 //!
 //! A node cannot tell a dead peer from a broken path, so it asks the leader about each peer that is silent. If a plain
 //! path keeps failing (`path_ledger`), the leader adds the peer to this node's annotation, and both nodes turn to
-//! WireGuard when they see that. Peers of version 0.2.0 take no part, and are never judged.
+//! WireGuard when they see that.
 //!
 //! Without a server, the probes are all that a node knows of its peers, so it sends them more often.
 

@@ -6,8 +6,7 @@
 //! ```
 //! The files must really be there: collectors run in pods that only see the machine's /var/log, so a link out of it
 //! would be broken for them. Instead, `logs/` in the agent's data directory has a link to the directory of each pod. By
-//! these links the agent recognizes its own pods among those of others, agents of former versions find the logs after a
-//! downgrade, and `copepod uninstall` finds what to remove.
+//! these links the agent recognizes its own pods among those of others, and `copepod uninstall` finds what to remove.
 
 use std::{
     fs,

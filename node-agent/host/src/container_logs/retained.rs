@@ -27,7 +27,7 @@ use super::{origin::LogOrigin, removals::LogRemovals};
 use crate::pod_names::{pod_directory_name, pod_ref};
 
 /// The file with the `LogOrigin`, whose name includes the version of the format. It is in the directory of a container,
-/// because version 0.3.0 takes every entry of the pod's directory for a container.
+/// because every entry of the pod's directory is taken for a container.
 const ORIGIN_FILE: &str = "pod.v1.json";
 
 /// How long logs are kept: as long as the events that lead people to them.

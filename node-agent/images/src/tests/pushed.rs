@@ -216,7 +216,7 @@ fn pieces_arrive_in_any_order_and_are_joined_once() {
     assert_eq!(blobs.inventory("b").unwrap(), PushInventory::default());
     assert!(matches!(blobs.join("b", &pieced), Err(ImageError::Missing(_))), "another namespace");
 
-    // A client of version 0.4.0 has sent the start of the first blob.
+    // The start of the first blob has arrived as a chunk.
     blobs.write("a", &(Digest::of(contents[0]), 10), 0, b"abcd").unwrap();
     for _ in 0..2 {
         blobs.join("a", &pieced).unwrap();

@@ -28,7 +28,7 @@ pub struct DnsStatus {
     pub domain: String,
     /// `None` until it listens.
     pub port: Option<u16>,
-    /// The machine's name servers, if all of them are down. Version 0.3.0 neither sends nor reads this.
+    /// The machine's name servers, if all of them are down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_nameservers: Vec<IpAddr>,
 }

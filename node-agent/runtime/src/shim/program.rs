@@ -117,7 +117,7 @@ pub fn execute(spec: &Spec) -> String {
     for path in paths.iter().filter(|path| name.contains('/') || path.is_file()) {
         let Ok(program) = CString::new(path.as_os_str().as_bytes()) else { continue };
         let Err(errno) = execv(&program, &arguments);
-        // Earlier releases, like shells, ran such a file as a script.
+        // Like a shell, run such a file as a script. Stored workloads may depend on that.
         if errno == Errno::ENOEXEC && head(path).is_some_and(|head| !head.starts_with(b"#!") && !head.contains(&0)) {
             let _ = execv(c"/bin/sh", &[&[c"/bin/sh".to_owned(), program], &arguments[1..]].concat());
         }
