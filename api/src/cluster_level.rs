@@ -81,6 +81,8 @@ pub enum Gate {
 }
 
 impl Gate {
+    pub const ALL: &[Gate] = &[Gate::ImpliedCapabilities];
+
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {

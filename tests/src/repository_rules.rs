@@ -6,6 +6,7 @@
 mod crates;
 mod dependencies;
 mod documents;
+mod gates;
 mod imports;
 mod rust_text;
 mod source_files;
