@@ -55,7 +55,9 @@ use futures::FutureExt;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    ServerConfig, ServerError, grpc,
+    ServerConfig, ServerError,
+    conversion::StateConverter,
+    grpc,
     leader::{self, LeaderContext},
     lease_readers::LeaseReaders,
     readiness,
@@ -122,7 +124,9 @@ impl<'a> Assembly<'a> {
             let refusals = webhook_refusals.clone();
             move |review| lock(&refusals).record(review, Timestamp::now())
         });
-        let store = RaftClusterStore::open(replica.clone(), webhooks);
+        let backup_path = config.member.data_dir.join(UPGRADE_BACKUP);
+        let converter = StateConverter { replica: replica.clone(), keys: keys.clone(), backup_path };
+        let store = RaftClusterStore::open_prepared(replica.clone(), webhooks, Some(converter.into_preparation()));
         Ok(Assembly {
             admission: Arc::new(JoinService::new(authority.clone(), keys.clone(), store.clone(), replica.clone())),
             forwarder: Forwarder::new(authority.credentials.client_config().map_err(MembershipError::from)?),
@@ -209,7 +213,9 @@ impl<'a> Assembly<'a> {
             measured_memory: Arc::new(move || memory_peaks.current()),
             name: self.config.member.name.clone(),
             backup_path: self.config.member.data_dir.join(UPGRADE_BACKUP),
-            back_up: Arc::new(move |view, path| state_backup::write_upgrade_backup(&backups, view, path)),
+            back_up: Arc::new(move |view, path| {
+                state_backup::write_upgrade_backup(&backups.replica, &backups.keys, view, path)
+            }),
             binaries: self.opened.binaries.clone(),
             store: self.store.clone(),
             replica: self.opened.replica.clone(),

@@ -20,6 +20,8 @@ use copepod_proto::nodes::nodes_server::NodesServer;
 use copepod_rpc::caller_authorization;
 use tonic::{Status, service::Routes};
 
+use crate::conversion;
+
 /// The streaming calls of both services. Every other call has one short message.
 const STREAMS: [&str; 5] = ["Raft", "Snapshot", "Session", "Tunnel", "Relay"];
 
@@ -36,11 +38,13 @@ pub fn router(nodes: NodeService, peers: PeerService, authority: Arc<LiveAuthori
     let check_generation =
         middleware::from_fn_with_state((peers.replica.clone(), authority), generation_check::check_session);
     let check_level = middleware::from_fn_with_state(peers.replica.clone(), level_check::check_caller);
+    let hold_sessions = middleware::from_fn_with_state(peers.replica.clone(), conversion::hold_sessions);
     // gRPC's usual limit of 4 MiB is more than the longest status of an agent.
     let routes = Routes::new(NodesServer::new(nodes)).add_service(peers.service()).prepare();
     let calls = routes.into_axum_router().reset_fallback();
     // The last layer is the first that a call meets.
     calls
+        .route_layer(hold_sessions)
         .route_layer(check_generation)
         .route_layer(check_level)
         .route_layer(middleware::from_fn(limit_request))

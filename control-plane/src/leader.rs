@@ -19,7 +19,7 @@ use copepod_loops::{
 use copepod_membership::live_authority::LiveAuthority;
 use copepod_monitoring::alerting::ClusterAlerts;
 use copepod_nodes::NodeService;
-use copepod_replica::Replica;
+use copepod_replica::{RaftRole, Replica};
 use copepod_storage::{
     backup_schedules, backups::ClusterBackups, local_copies, volume_driver, volume_service::VolumeService,
 };
@@ -27,7 +27,7 @@ use copepod_store::ClusterStore;
 use copepod_upgrader::ClusterUpgrades;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::server_flags::ClusterFlags;
+use crate::{conversion, server_flags::ClusterFlags};
 
 /// A thread each for the controllers and the scheduler. They compute for seconds when thousands of pods change, and on the
 /// threads that serve connections that would delay requests and the nodes' heartbeats.
@@ -60,10 +60,20 @@ pub async fn while_leading(context: LeaderContext) {
     loop {
         let Ok(leading) = role.wait_for(|role| role.leading).await.map(|role| role.clone()) else { return };
         tracing::info!(term = leading.term, "this server leads");
+        let is_over = |role: &RaftRole| !role.leading || role.term != leading.term;
+        tokio::select! {
+            biased;
+            () = conversion::until_converted(&*context.store) => (),
+            lost = role.wait_for(is_over) => match lost {
+                Ok(_) => continue,
+                Err(_) => return,
+            },
+        }
+
         let authorities = context.authority.now();
         let loops = spawn_leader_tasks(&context);
         let has_stopped = tokio::select! {
-            lost = role.wait_for(|role| !role.leading || role.term != leading.term) => lost.is_err(),
+            lost = role.wait_for(is_over) => lost.is_err(),
             // Controllers publish the new CA, and nodes learn of it when they reconnect.
             () = context.authority.until_replaced(&authorities) => false,
             () = copepod_membership::clocks::until_set() => {

@@ -3,6 +3,7 @@
 mod assembly;
 mod audit;
 mod config;
+mod conversion;
 mod error;
 mod grpc;
 mod history;

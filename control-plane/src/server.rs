@@ -200,13 +200,11 @@ async fn follow_cluster(
     mut identity: ServerIdentity,
     data_dir: &Path,
 ) -> String {
-    // A server that is catching up sees the levels of the past, and a new cluster has none before its first write.
-    let mut is_current = false;
     let mut members = replica.membership();
     loop {
         members.mark_unchanged();
         let view = store.view();
-        let (level, revision, is_founded) = (view.level(), view.revision(), view.count(&CONFIG_MAPS) > 0);
+        let (level, revision) = (view.level(), view.revision());
         drop(view);
         let updated = identity.updated(replica);
         if updated != identity {
@@ -217,26 +215,21 @@ async fn follow_cluster(
                 Err(_) => (),
             }
         }
-        match running_build().check_level(level) {
-            Err(why) if level > running_build().newest_level => return why,
-            Err(why) if is_current && is_founded => return why,
-            Err(_) if !is_current => {
-                is_current = store.linearizable_view().await.is_ok();
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            // Whether the events come or were compacted, the view is read again.
-            _ => {
-                let mut events = store.watch(Some(CONFIG_MAPS), revision);
-                tokio::select! {
-                    events = events.next() => {
-                        let is_of_level = |event: &WatchEvent| event.object.key.namespace() == ClusterLevel::NAMESPACE;
-                        if events.is_ok_and(|events| !events.iter().any(is_of_level)) {
-                            tokio::time::sleep(OTHER_CONFIG_MAPS_PAUSE).await;
-                        }
-                    }
-                    Ok(()) = members.changed() => (),
+        // A level that is too low is converted by the leader.
+        if let Err(why) = running_build().check_level(level.max(ClusterLevel::OLDEST)) {
+            return why;
+        }
+
+        // Whether the events come or were compacted, the view is read again.
+        let mut events = store.watch(Some(CONFIG_MAPS), revision);
+        tokio::select! {
+            events = events.next() => {
+                let is_of_level = |event: &WatchEvent| event.object.key.namespace() == ClusterLevel::NAMESPACE;
+                if events.is_ok_and(|events| !events.iter().any(is_of_level)) {
+                    tokio::time::sleep(OTHER_CONFIG_MAPS_PAUSE).await;
                 }
             }
+            Ok(()) = members.changed() => (),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::config::ServerConfig;
 
 const PATH: &str = "/copepod/v1/server-flags";
 
-/// A leader before 0.5.0 refuses every report, so the pauses have to grow.
+/// A cluster can be without a leader for a long time, so the pauses grow.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
 /// A leader that has lost power closes no connection.

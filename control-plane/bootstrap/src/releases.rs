@@ -71,7 +71,7 @@ fn spec() -> Value {
         "partial": field("boolean", "Whether it applies only some files of the project."),
         "objects": {"type": "array", "items": object, "description": "The objects that belong to it."},
         "builds": texts_by_name("By image that was built for it: the manifest that the tag had when it began."),
-        "withdrawnImages": texts("Pushed images that were rolled back from. Only servers up to 0.4.0 write this."),
+        "withdrawnImages": texts("Pushed images that were rolled back from. Only releases of version 0.4.0 and earlier have this."),
         "content": texts("The Secrets that hold its manifests and variables."),
     }})
 }

@@ -43,9 +43,7 @@ fn has_only_local_backups(schedules: &[&Value]) -> bool {
 
 /// Whether a schedule has completed a backup that would survive the cluster's machines.
 fn protects(schedule: &Value) -> bool {
-    // Version 0.2.0 does not record where its last backup went.
-    let repository = text_at(schedule, "status.repository");
-    let is_current = repository.is_empty() || repository == text_at(schedule, "spec.destination");
+    let is_current = text_at(schedule, "status.repository") == text_at(schedule, "spec.destination");
 
     is_current && !text_at(schedule, "status.lastSuccessfulTime").is_empty() && !is_on_same_machine(schedule)
 }
@@ -73,7 +71,7 @@ mod tests {
             (json!({"conditions": remote, "repository": "s3://b", "lastBackup": "incomplete"}), true),
             (json!({"conditions": remote, "repository": "/previous", "lastSuccessfulTime": time}), true),
             (json!({"conditions": remote, "repository": "s3://b", "lastSuccessfulTime": time}), false),
-            (json!({"lastSuccessfulTime": time}), false),
+            (json!({"repository": "s3://b", "lastSuccessfulTime": time}), false),
         ] {
             let offsite = json!({"spec": {"destination": "s3://b"}, "status": status});
             assert_eq!(has_only_local_backups(&[&local, &offsite]), warns, "{offsite}");

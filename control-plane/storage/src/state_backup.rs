@@ -30,12 +30,12 @@ use copepod_base::{AtomicFile, Durability};
 use copepod_membership::{
     MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, server_identity,
 };
-use copepod_replica::{Founder, RecoveredCluster, RecoveryError, SnapshotError, SnapshotSummary, crc32c};
+use copepod_replica::{Founder, RecoveredCluster, RecoveryError, Replica, SnapshotError, SnapshotSummary, crc32c};
 use copepod_store::{TxnError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::backups::{ClusterBackups, objects::ViewObjects};
+use crate::backups::objects::ViewObjects;
 
 const MAGIC: &[u8] = b"copepod-backup\n";
 const VERSION: u8 = 1;
@@ -86,20 +86,20 @@ pub enum BackupError {
 }
 
 /// Writes the backup that precedes an upgrade. It blocks.
-pub fn write_upgrade_backup(backups: &ClusterBackups, view: &View, path: &Path) -> io::Result<()> {
+pub fn write_upgrade_backup(replica: &Replica, keys: &KeyDirectory, view: &View, path: &Path) -> io::Result<()> {
     let mut file = AtomicFile::create(path, 0o600)?;
-    copepod_backup::write_backup_file(&mut file, backups.keys.upgrade_backup_password().as_deref(), |out| {
-        out.write_all(&backup_beginning(backups)?)?;
-        backups.replica.save(view, &mut |piece| out.write_all(piece))
+    copepod_backup::write_backup_file(&mut file, keys.upgrade_backup_password().as_deref(), |out| {
+        out.write_all(&backup_beginning(replica, keys)?)?;
+        replica.save(view, &mut |piece| out.write_all(piece))
     })?;
     file.commit(Durability::PowerCuts)
 }
 
 /// What precedes the snapshot in a backup that is taken now.
-pub fn backup_beginning(backups: &ClusterBackups) -> io::Result<Vec<u8>> {
-    let keys = backups.keys.shared().map_err(io::Error::other)?;
+pub fn backup_beginning(replica: &Replica, keys: &KeyDirectory) -> io::Result<Vec<u8>> {
+    let keys = keys.shared().map_err(io::Error::other)?;
     let keys = keys.into_iter().map(|(name, text)| (name, String::from_utf8_lossy(&text).into_owned())).collect_map();
-    Ok(beginning(&BackupHeader { cluster: backups.replica.cluster_id(), taken: Timestamp::now(), keys })?)
+    Ok(beginning(&BackupHeader { cluster: replica.cluster_id(), taken: Timestamp::now(), keys })?)
 }
 
 fn beginning(head: &BackupHeader) -> serde_json::Result<Vec<u8>> {
@@ -377,7 +377,7 @@ mod tests {
         let (view, stopped) = prepare(saved_state(), &[], RestorePurpose::Rehearsal, now).unwrap();
 
         assert_eq!(stopped.jobs, ["shop/migration", "shop/today"]);
-        assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (ClusterLevel::FOUR, 0, 0));
+        assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (ClusterLevel::OLDEST, 0, 0));
         assert!(matches!(prepare(view, &[], RestorePurpose::Recovery, now), Err(BackupError::OfRehearsal)));
         assert!(matches!(prepare(View::default(), &[], RestorePurpose::Rehearsal, now), Err(BackupError::NotIsolated)));
     }

@@ -7,4 +7,4 @@ mod panics;
 mod raft_cluster_store;
 mod rationing;
 
-pub use raft_cluster_store::RaftClusterStore;
+pub use raft_cluster_store::{RaftClusterStore, TermPreparation};

@@ -131,6 +131,10 @@ impl SubmissionQueue {
     }
 }
 
+/// Runs with the number of a term before its first write is decided, and may propose transactions itself. While it
+/// fails, so does every write, and the next write runs it again.
+pub type TermPreparation = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(), Status>> + Send + Sync>;
+
 /// The store as the parts of one server use it.
 pub struct RaftClusterStore {
     replica: Replica,
@@ -143,8 +147,17 @@ pub struct RaftClusterStore {
 impl RaftClusterStore {
     /// Creates the store, and starts the task that decides.
     pub fn open(replica: Replica, webhooks: Webhooks) -> Arc<RaftClusterStore> {
+        RaftClusterStore::open_prepared(replica, webhooks, None)
+    }
+
+    /// Like `open`, with work that must precede the writes of each term.
+    pub fn open_prepared(
+        replica: Replica,
+        webhooks: Webhooks,
+        prepare: Option<TermPreparation>,
+    ) -> Arc<RaftClusterStore> {
         let (submissions, queue) = mpsc::channel(SUBMISSIONS_MAX / 4);
-        task::essential_until_done("write queue", Decider::new(replica.clone()).run(queue));
+        task::essential_until_done("write queue", Decider::new(replica.clone(), prepare).run(queue));
         let n_workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
         Arc::new(RaftClusterStore { replica, submissions, webhooks, workers: Arc::new(Semaphore::new(n_workers)) })
     }
@@ -293,6 +306,7 @@ impl ClusterStore for RaftClusterStore {
 /// Turns submissions into proposals, in order.
 struct Decider {
     replica: Replica,
+    prepare: Option<TermPreparation>,
     /// A term, and the state after all proposals in it. `None` if the next decision must start from the committed
     /// state.
     speculative: Option<(u64, View)>,
@@ -340,13 +354,14 @@ struct InFlight {
 }
 
 impl Decider {
-    fn new(replica: Replica) -> Decider {
+    fn new(replica: Replica, prepare: Option<TermPreparation>) -> Decider {
         let dice = StdRng::from_rng(&mut rand::rng());
         let in_flight = Arc::new(InFlight::default());
         let (commits, proposed) = mpsc::unbounded_channel();
         task::essential_until_done("write commit", answer_commits(proposed, in_flight.clone()));
         Decider {
             replica,
+            prepare,
             speculative: None,
             last: None,
             commits,
@@ -419,6 +434,9 @@ impl Decider {
         self.in_flight.wait_below(1).await;
         self.in_flight.lost.store(false, Ordering::Release);
         if self.speculative.as_ref().is_none_or(|(known, _)| *known != term) {
+            if let Some(prepare) = &self.prepare {
+                prepare(term).await?;
+            }
             self.repair_began = Instant::now();
         }
         let view = self.replica.view();

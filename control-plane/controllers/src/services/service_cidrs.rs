@@ -2,10 +2,10 @@
 //! their IPv6 pod CIDR when the cluster becomes dual-stack.
 
 use copepod_api::{
-    ClusterLevel, Key, Plan, Timestamp, TypedObject, User,
+    Key, Plan, Timestamp, TypedObject, User,
     cidr::{self, IpNet},
     k8s_openapi::api::networking::v1::ServiceCIDR,
-    resource::{CONFIG_MAPS, NODES, SERVICE_CIDRS, SERVICES},
+    resource::{NODES, SERVICE_CIDRS, SERVICES},
     service_cidrs::{DEFAULT_SERVICE_CIDR, SERVICE_CIDR_FINALIZER, added_by, is_admitted},
 };
 use copepod_store::{View, WatchEvent};
@@ -29,8 +29,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         let deleted = view.objects(&SERVICE_CIDRS, None).filter(|object| object.meta.is_terminating());
         return deleted.map(|object| object.key.clone()).collect();
     }
-    let is_level = key.resource == CONFIG_MAPS && key.name() == ClusterLevel::CONFIG_MAP;
-    if is_level || key.resource == SERVICE_CIDRS { all(view) } else { Vec::new() }
+    if key.resource == SERVICE_CIDRS { all(view) } else { Vec::new() }
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
@@ -53,14 +52,11 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             ("False", "Terminating", message)
         }
         (false, true) => ("True", "", "Services get their cluster IPs from this CIDR.".to_owned()),
-        (false, false) => match view.level().require(ClusterLevel::TWO, "a further ServiceCIDR") {
-            Err(why) => ("False", "ClusterLevel", why),
-            // Admission checks the ranges, and adds the finalizer.
-            Ok(()) => {
-                plan.push(requests::patch(&user, range.object(), json!({})));
-                return plan;
-            }
-        },
+        // A converted state can have such a range. Admission checks it, and adds the finalizer.
+        (false, false) => {
+            plan.push(requests::patch(&user, range.object(), json!({})));
+            return plan;
+        }
     };
     let mut conditions = range.status.iter().flat_map(|status| status.conditions.iter().flatten());
     if !conditions.any(|it| it.type_ == "Ready" && it.status == status && it.message == message) {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Request, User,
+    Key, Object, Request, User,
     k8s_openapi::api::core::v1::Node,
     node::mesh::{ALL_PEERS, FALLBACKS_MAX, MESH_ANNOTATION, NodeMeshInfo},
     resource::NODES,
@@ -39,8 +39,8 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
     info.fallbacks = kept.map(|stored| stored.fallbacks.clone()).unwrap_or_default();
     // The default is the same for all nodes of a cluster, so one that joins takes it from any other.
     let model = stored.clone().or_else(|| view.objects(&NODES, None).find_map(|node| stored_info(node)));
-    info.filters_uplinks = view.level() >= ClusterLevel::THREE && model.is_none_or(|model| model.filters_uplinks);
-    info.upgraded = view.level() < ClusterLevel::TWO || stored.is_some_and(|stored| stored.upgraded);
+    info.filters_uplinks = model.is_none_or(|model| model.filters_uplinks);
+    info.upgraded = stored.is_some_and(|stored| stored.upgraded);
     if let Some(annotations) = reported.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.insert(MESH_ANNOTATION.to_owned(), info.to_annotation().into());
     }

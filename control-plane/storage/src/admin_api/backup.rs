@@ -22,7 +22,7 @@ pub async fn stream(State(backups): AdminApiState) -> Response {
         Ok(view) => view,
         Err(status) => return refusal(&status),
     };
-    let beginning = match backup_beginning(&backups) {
+    let beginning = match backup_beginning(&backups.replica, &backups.keys) {
         Ok(beginning) => beginning,
         Err(error) => return refusal(&Status::internal(error)),
     };

@@ -167,7 +167,7 @@ impl ObjectSource for LeaderSource {
 impl BackupSource for LeaderSource {
     fn write_state(&self, out: &mut dyn Write) -> io::Result<String> {
         let view = self.wait(self.backups.store.linearizable_view())?;
-        out.write_all(&state_backup::backup_beginning(&self.backups)?)?;
+        out.write_all(&state_backup::backup_beginning(&self.backups.replica, &self.backups.keys)?)?;
         self.backups.replica.save(&view, &mut |piece| out.write_all(piece))?;
         Ok(self.backups.replica.generation().map(|generation| generation.cluster_id).unwrap_or_default())
     }

@@ -87,15 +87,10 @@ pub(super) fn retries(schedule: &Value, now: Timestamp) -> usize {
     }
 }
 
-/// Whether the schedule has written a backup to its present destination. Version 0.2.0 does not record where to, so
-/// there it is the same one unless the spec is known to have changed.
+/// Whether the schedule has written a backup to its present destination.
 pub(super) fn has_repository(schedule: &Value) -> bool {
-    let status = &schedule["status"];
-    if status["repository"].is_string() {
-        return status["repository"] == schedule["spec"]["destination"];
-    }
-    let observed = &status["observedGeneration"];
-    status["lastBackup"].is_string() && (observed.is_null() || *observed == schedule["metadata"]["generation"])
+    let repository = &schedule["status"]["repository"];
+    repository.is_string() && *repository == schedule["spec"]["destination"]
 }
 
 #[cfg(test)]
@@ -159,8 +154,5 @@ mod tests {
         assert!(!has(Value::Null) && !has(json!({"observedGeneration": 2})));
         assert!(has(json!({"lastBackup": "1", "repository": "/b", "observedGeneration": 1})));
         assert!(!has(json!({"lastBackup": "1", "repository": "/a", "observedGeneration": 2})));
-        // As version 0.2.0 leaves it: unchanged, suspended, and changed.
-        assert!(has(json!({"lastBackup": "1", "observedGeneration": 2})) && has(json!({"lastBackup": "1"})));
-        assert!(!has(json!({"lastBackup": "1", "observedGeneration": 1})));
     }
 }

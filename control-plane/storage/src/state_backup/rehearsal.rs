@@ -5,27 +5,27 @@
 //! covers objects that are created or changed during the rehearsal.
 
 use copepod_api::{
-    ClusterLevel, EncodedObject, Key, Op, Precondition, Timestamp,
+    Key, Op, Timestamp,
     backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE},
     json::{set_field, text_at},
     resource::{CONFIG_MAPS, NAMESPACES, NODES, PODS},
-    time,
 };
 use copepod_store::{TxnError, View};
 use serde_json::json;
 
 use crate::restored_state::{amended, delete, put};
 
-/// Servers and agents that would ignore the mark do not support this level, so they cannot take part.
-const LEVEL: ClusterLevel = ClusterLevel::FOUR;
-
 pub(super) fn isolate(view: View, now: Timestamp) -> Result<View, TxnError> {
     // The rehearsal's nodes would otherwise set up routes and tunnels to production's nodes, and send traffic to its pods.
     let placed_pods = view.objects(&PODS, None).filter(|pod| pod.node.is_some());
     let mut ops: Vec<Op> = view.objects(&NODES, None).chain(placed_pods).map(|object| delete(object)).collect();
 
-    ops.extend([mark(&view), raise_level(&view, now), rename(&view)].into_iter().flatten());
-    amended(view, ops)
+    ops.extend([mark(&view), rename(&view)].into_iter().flatten());
+    let view = amended(view, ops)?;
+
+    // The level is raised at once, so that no server that would ignore the mark can start with this state.
+    let conversion = copepod_conversion::convert(&view, now, rand::random());
+    amended(view, conversion.txn.ops)
 }
 
 fn mark(view: &View) -> Option<Op> {
@@ -33,26 +33,6 @@ fn mark(view: &View) -> Option<Op> {
     let mut value = namespace.value().clone();
     set_field(&mut value, ["metadata", "annotations", REHEARSAL_ANNOTATION], json!("true"));
     Some(put(namespace, &value))
-}
-
-fn raise_level(view: &View, now: Timestamp) -> Option<Op> {
-    if view.level() >= LEVEL {
-        return None;
-    }
-
-    let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
-    let (mut value, expect) = match view.object(&key) {
-        Some(stored) => (stored.value().clone(), Precondition::Present),
-        None => {
-            let metadata = json!({
-                "namespace": key.namespace(), "name": key.name(), "creationTimestamp": time::rfc3339(now),
-                "uid": format!("{:032x}", rand::random::<u128>()),
-            });
-            (json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}), Precondition::Absent)
-        }
-    };
-    set_field(&mut value, ["data", ClusterLevel::KEY], json!(LEVEL.to_string()));
-    Some(Op::Put { key, body: EncodedObject::encode(&value), expect })
 }
 
 /// Changes the cluster's name, which prompts, contexts and the console show.

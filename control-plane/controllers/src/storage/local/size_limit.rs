@@ -3,7 +3,7 @@
 //! A nominal size, which nobody chose, is not enforced. The volume gets its limit when somebody chooses a size.
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Plan, Resource, Timestamp,
+    Key, Object, Plan, Resource, Timestamp,
     json::{at, list_at, text_at},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     persistent_volumes::{self, LIMITED_ANNOTATION, NOMINAL_SIZE_LABEL, QUOTAS_ANNOTATION},
@@ -29,15 +29,13 @@ pub(super) fn initial_limit(view: &View, claim: &Object, class: &Object) -> Opti
     match text_at(class.value(), "parameters.enforceSize") {
         "false" => None,
         "true" => Some("true"),
-        // An agent of 0.3.0 would create the volume so that it can never get a limit.
-        _ if view.level() < ClusterLevel::FOUR => Some("true"),
         _ if is_nominal(claim) == Some(true) && !has_storage_quota(view, claim.key.namespace()) => Some(DEFERRED),
         _ => Some("true"),
     }
 }
 
-/// Returns whether a claim still requests its nominal size, or `None` if it records none. An older client removes the
-/// record, and that must not limit a volume that has outgrown the size.
+/// Returns whether a claim still requests its nominal size, or `None` if it records none. Losing the record must not
+/// limit a volume that has outgrown the size.
 fn is_nominal(claim: &Object) -> Option<bool> {
     let nominal = claim.meta.labels.get(NOMINAL_SIZE_LABEL)?;
     Some(nominal == text_at(claim.value(), "spec.resources.requests.storage"))

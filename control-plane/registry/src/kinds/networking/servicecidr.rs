@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use copepod_api::{
-    ClusterLevel, Key, Kind, Object, Status, StatusResult,
+    Key, Kind, Object, Status, StatusResult,
     cidr::{self, IpNet, Ipv6PodRange},
     cluster_network::check_usable,
     resource::{ENDPOINT_SLICES, NODES},
@@ -120,7 +120,6 @@ fn admit_ipv6(txn: &mut WriteTxn<'_>, object: &mut Value, old: &Value) -> Result
         (None, None, None) => return Ok(()),
         (None, Some(_), None) => return Err(of_pods("add an IPv6 CIDR to spec.cidrs in the same change".to_owned())),
         (None, asked, Some(services)) => {
-            txn.view.level().require(ClusterLevel::TWO, "IPv6 for pods and Services").map_err(of_services)?;
             // Unique local, with a random global ID (RFC 4193).
             let random = Ipv6PodRange((0xfd << 120 | u128::from(txn.random() >> 24) << 80).into());
             let text = asked.map_or_else(|| random.whole().to_string(), str::to_owned);
@@ -139,12 +138,9 @@ fn admit_ipv6(txn: &mut WriteTxn<'_>, object: &mut Value, old: &Value) -> Result
 fn admit_further(txn: &WriteTxn<'_>, object: &mut Value, old: &Value) -> Result<(), String> {
     let finalizers = |object: &Value| list_at(object, "metadata.finalizers").to_vec();
     let (own, mut all) = (json!(SERVICE_CIDR_FINALIZER), finalizers(object));
-    // Below level 2 it is stored and adds nothing, as in version 0.1.0.
-    let is_inert = txn.view.level() < ClusterLevel::TWO && !all.contains(&own);
-    if is_inert || json::has(old, "metadata.deletionTimestamp") && cidrs(object) == cidrs(old) {
+    if json::has(old, "metadata.deletionTimestamp") && cidrs(object) == cidrs(old) {
         return Ok(());
     }
-    txn.view.level().require(ClusterLevel::TWO, "a further ServiceCIDR")?;
     let (pods, checked) = (txn.view.added_ranges().ipv6_pods, finalizers(old).contains(&own).then(|| cidrs(old)));
     for range in cidrs(object).into_iter().filter(|range| checked.as_ref().is_none_or(|all| !all.contains(range))) {
         if range.addr().is_ipv6() && pods.is_none() {
