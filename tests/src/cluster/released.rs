@@ -1,7 +1,7 @@
 //! The data of a released version works with this version, and keeps its settings.
 //!
-//! `released/server.tar.zst` is the data directory of a server of commit 9227b94, with version 1 of all formats on
-//! disk. The cluster had one server and one node, and was founded before network ranges and domain could be configured.
+//! `released/9227b94/` has the data directory of a server of that commit and a backup file, with version 1 of all formats
+//! on disk. The cluster had one server and one node, and was founded before network ranges and domain could be configured.
 //!
 //! `released/6a60fd7a/` has what a cluster of that commit left: the directories of its server and its node, a backup
 //! file, an encrypted repository, and its objects. The pod `db-0` had written three files to its volume.
@@ -17,8 +17,11 @@
 //! `released/5bcdab11/` has the same of version 0.4.0. Its project also has a stopped service, and a service with a
 //! writable and a read-only bind mount. The manifests of the namespace `default` have releases too, with copies of
 //! their configuration, and the move and the standby are stored as VolumeOperations.
+//!
+//! `released/96ce6c27/` has the same of version 0.5.0. Its project also has a published port, and a site with an allow list.
 
 mod compose_project;
+mod conversion;
 mod volume_copies;
 
 use std::{
@@ -31,8 +34,9 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::harness::{LAB, LabCluster, PATIENCE, beside_program, busybox_root, program, run, string, text, within};
-use volume_copies::{OF_5BCDAB11, OF_E29EFFBA};
+use super::harness::{LAB, LabCluster, beside_program, busybox_root, program, run, string, text, within};
+use conversion::assert_is_converted;
+use volume_copies::{OF_5BCDAB11, OF_96CE6C27, OF_E29EFFBA, ReleasedVolumes};
 
 const ADDRESS: &str = "127.0.0.1:16443";
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cluster/released");
@@ -128,7 +132,7 @@ impl Drop for Server {
 #[ignore = "needs root, cluster, zstd"]
 fn the_data_of_a_released_server_opens_and_keeps_its_network() {
     let directory = empty_directory("released");
-    extract("server.tar.zst", &directory);
+    extract("9227b94/server.tar.zst", &directory);
     let server = Server::start(&directory.join("s1"), ADDRESS);
     let network = || server.get("configmap copepod-network -n kube-system");
     assert!(within(Duration::from_secs(60), || network()["data"].is_object()), "{}", server.log());
@@ -137,6 +141,7 @@ fn the_data_of_a_released_server_opens_and_keeps_its_network() {
         "serviceNodePortRange": "30000-32767", "clusterDomain": "cluster.local",
     });
     assert_eq!(network()["data"], data);
+    assert_is_converted(&server, "9227b94");
 
     assert_eq!(server.get("service web")["spec"]["clusterIP"], "10.96.240.231");
     assert_eq!(server.get("node n1")["spec"]["podCIDR"], "10.244.0.0/24");
@@ -163,6 +168,23 @@ fn the_data_of_a_released_server_opens_and_keeps_its_network() {
     assert!(told.contains("serviceCIDR is 10.96.0.0/16 in this cluster"), "{told}");
 }
 
+#[test]
+#[ignore = "needs root, cluster, zstd"]
+fn the_backup_of_9227b94_is_restored() {
+    const ADDRESS: &str = "127.0.0.1:16450";
+    let directory = empty_directory("released-9227b94");
+    let (backup, data_dir) = (directory.join("cluster.backup"), directory.join("s1"));
+    fs::write(&backup, decompressed("9227b94/cluster.backup.zst")).expect("written");
+
+    let mut restore = Command::new(program());
+    restore.arg("restore").arg(&backup).arg("--data-dir").arg(&data_dir).args(["--name", "s1", "--advertise", ADDRESS]);
+    compose_project::succeeds(&mut restore);
+
+    let server = Server::start(&data_dir, ADDRESS);
+    assert_is_converted(&server, "9227b94");
+    assert_eq!(server.get("service web")["spec"]["clusterIP"], "10.96.240.231");
+}
+
 #[track_caller]
 fn assert_has_the_released_files(volume: &Path) {
     let numbers: String = (1..=50_000).map(|number| format!("{number}\n")).collect();
@@ -183,7 +205,7 @@ const KINDS_OF_E29EFFBA: &str = "CronJob Release";
 
 /// Asserts that all objects of these kinds are there, except those that a server rewrites at its start.
 fn assert_has_the_released_objects(server: &Server, commit: &str, kinds: &str) {
-    assert!(within(PATIENCE, || server.get("statefulset db").is_object()), "{}", server.log());
+    assert_is_converted(server, commit);
     let released = decompressed(&format!("{commit}/objects.json.zst"));
     let released: Vec<Value> = serde_json::from_slice(&released).expect("JSON");
     let is_the_servers = |object: &Value| {
@@ -297,30 +319,40 @@ fn the_server_and_the_backups_of_e29effba_open_whole() {
 #[test]
 #[ignore = "needs root, cluster, zstd"]
 fn the_server_and_the_backups_of_5bcdab11_open_whole() {
-    const ADDRESS: &str = "127.0.0.1:16447";
-    let directory = empty_directory("released-5bcdab11");
-    extract("5bcdab11/server.tar.zst", &directory);
+    open_the_state_with_bind_mounts("5bcdab11", "127.0.0.1:16447", 319);
+}
+
+#[test]
+#[ignore = "needs root, cluster, zstd"]
+fn the_server_and_the_backups_of_96ce6c27_open_whole() {
+    open_the_state_with_bind_mounts("96ce6c27", "127.0.0.1:16448", 323);
+}
+
+/// `change` is the transaction that changed the ConfigMap `web`.
+fn open_the_state_with_bind_mounts(commit: &str, address: &str, change: u64) {
+    let directory = empty_directory(&format!("released-{commit}"));
+    extract(&format!("{commit}/server.tar.zst"), &directory);
     let deployer = fs::read(directory.join("s1/deployer.kubeconfig")).expect("in the archive");
 
     let check = |server: &Server| {
         let kinds = format!("{KINDS} {KINDS_OF_3C364B4B} {KINDS_OF_E29EFFBA}");
-        assert_has_the_released_objects(server, "5bcdab11", &kinds);
-        assert_lists_the_releases_of_the_project(server, "5bcdab11");
+        assert_has_the_released_objects(server, commit, &kinds);
+        assert_lists_the_releases_of_the_project(server, commit);
         assert_eq!(server.get("deployment paused -n shop")["metadata"]["annotations"]["copepod.io/stopped"], "1");
 
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
         let unchanged = ["migrate-af7f772e", "deployment.apps/notes", "shop-settings-conf-ac11"];
-        assert_the_released_user_edits_its_project(server, "5bcdab11", &unchanged);
+        assert_the_released_user_edits_its_project(server, commit, &unchanged);
     };
 
-    let server = Server::start(&directory.join("s1"), ADDRESS);
+    let server = Server::start(&directory.join("s1"), address);
     check(&server);
     // The schedule is younger than the backups, and a restore deletes all operations.
-    assert_has_the_released_objects(&server, "5bcdab11", "BackupSchedule VolumeOperation");
-    assert_has_the_released_history(&server, "5bcdab11", 228, 319);
+    assert_has_the_released_objects(&server, commit, "BackupSchedule VolumeOperation");
+    assert_has_the_released_history(&server, commit, 228, change);
     drop(server);
 
-    restore_the_backups("5bcdab11", &directory, ADDRESS, check);
+    restore_the_backups(commit, &directory, address, check);
     assert_restored_the_file_of_the_project(&directory);
     for files in ["files0", "files1"] {
         let notes = directory.join(files).join("shop/shop-notes-ab5a");
@@ -444,22 +476,33 @@ fn the_nodes_of_e29effba_keep_every_copy_of_their_volumes_and_its_project_takes_
 #[test]
 #[ignore = "needs root, cluster, zstd"]
 fn the_nodes_of_5bcdab11_keep_their_volumes_and_bind_mounts_and_its_projects_take_releases() {
+    continue_with_bind_mounts(&OF_5BCDAB11);
+}
+
+#[test]
+#[ignore = "needs root, cluster, zstd"]
+fn the_nodes_of_96ce6c27_keep_their_volumes_and_bind_mounts_and_its_projects_take_releases() {
+    continue_with_bind_mounts(&OF_96CE6C27);
+}
+
+fn continue_with_bind_mounts(volumes: &ReleasedVolumes) {
+    let commit = volumes.commit;
     let nodes = ["n2", "n1"];
-    let cluster = start_the_released_nodes("5bcdab11", &nodes, OF_5BCDAB11.moved);
-    OF_5BCDAB11.touch_the_source(&cluster);
-    compose_project::bring_back_its_server(&cluster, "5bcdab11", &nodes);
-    OF_5BCDAB11.assert_all_are_kept(&cluster);
+    let cluster = start_the_released_nodes(commit, &nodes, volumes.moved);
+    volumes.touch_the_source(&cluster);
+    compose_project::bring_back_its_server(&cluster, commit, &nodes);
+    volumes.assert_all_are_kept(&cluster);
     compose_project::start_the_stopped_service(&cluster);
     compose_project::roll_back_the_manifests(&cluster);
 
-    OF_5BCDAB11.promote_the_standby(&cluster);
-    OF_5BCDAB11.move_the_moved_volume_back(&cluster);
-    OF_5BCDAB11.adopt_the_deleted_volume(&cluster);
+    volumes.promote_the_standby(&cluster);
+    volumes.move_the_moved_volume_back(&cluster);
+    volumes.adopt_the_deleted_volume(&cluster);
 
     let promoted = string(&cluster.get(&["pvc", "shop-uploads", "-n", "shop"])["spec"]["volumeName"]);
     let promoted = cluster.directory().join("n1/storage").join(promoted);
-    compose_project::with_its_bind_mounts(&cluster, || {
-        compose_project::release_and_roll_back(&cluster, "5bcdab11", &promoted);
+    compose_project::with_its_bind_mounts(&cluster, commit, || {
+        compose_project::release_and_roll_back(&cluster, commit, &promoted);
     });
     compose_project::roll_back_to_the_first_release(&cluster);
 }
@@ -486,7 +529,7 @@ fn mounted_on(cluster: &LabCluster, node: &str, command: &str, directory: &str) 
     process().expect("it runs").join(&directory)
 }
 
-/// The pods of 0.4.0 are pinned to a digest, but the archives have no images. So the image store records that digest
+/// From 0.4.0 on, pods are pinned to a digest, but the archives have no images. So the image store records that digest
 /// as the index of the image that the test has built, and a reference with it means that image.
 fn give_the_image_its_released_digest(cluster: &LabCluster) {
     for entry in fs::read_dir(cluster.directory().join("images/references")).expect("an image store") {
@@ -505,7 +548,7 @@ fn start_the_released_nodes(commit: &str, nodes: &[&str], volume_of_database: &s
     let cluster = LabCluster::up(1, nodes.len() as u32);
     let root = busybox_root().display().to_string();
     cluster.ok(&["image", "build", "example.org/bb:1", "--directory", &root, "--entrypoint", "/bin/sh"]);
-    if commit == "5bcdab11" {
+    if ["5bcdab11", "96ce6c27"].contains(&commit) {
         give_the_image_its_released_digest(&cluster);
     }
 

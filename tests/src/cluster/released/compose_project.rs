@@ -84,7 +84,7 @@ pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
     cluster.until("the site has the default greeting", || greeting().trim() == "none");
 }
 
-/// The service that 0.4.0 stopped has stayed stopped, and starts with the number of replicas that it had.
+/// The service that the release stopped has stayed stopped, and starts with the number of replicas that it had.
 pub fn start_the_stopped_service(cluster: &LabCluster) {
     let paused = || cluster.get(&["deployment", "paused", "-n", "shop"]);
     assert_eq!(paused()["spec"]["replicas"], 0);
@@ -93,7 +93,7 @@ pub fn start_the_stopped_service(cluster: &LabCluster) {
     assert_eq!(paused()["spec"]["replicas"], 1);
 }
 
-/// Rolls back the release of manifests that 0.4.0 stored. The pods get the ConfigMap's first value again.
+/// Rolls back the release of manifests that the released version stored. The pods get the ConfigMap's first value again.
 pub fn roll_back_the_manifests(cluster: &LabCluster) {
     let greeting = || text(&cluster.try_run(&["exec", "deployment/web", "--", "busybox", "cat", "/www/greeting"]));
     cluster.until("the page has the second greeting", || greeting() == "two");
@@ -102,10 +102,10 @@ pub fn roll_back_the_manifests(cluster: &LabCluster) {
     cluster.until("the page has the first greeting", || greeting() == "one");
 }
 
-/// Puts the bind mounts of 0.4.0's project beside the Compose file of `release`. The release must leave their service alone.
-pub fn with_its_bind_mounts(cluster: &LabCluster, release: impl FnOnce()) {
+/// Puts the bind mounts of the released project beside the Compose file of `release`. The release must leave their service alone.
+pub fn with_its_bind_mounts(cluster: &LabCluster, commit: &str, release: impl FnOnce()) {
     for name in ["notes", "settings.conf"] {
-        succeeds(Command::new("cp").arg("-r").arg(format!("{RELEASED}/5bcdab11/{name}")).arg(cluster.directory()));
+        succeeds(Command::new("cp").arg("-r").arg(format!("{RELEASED}/{commit}/{name}")).arg(cluster.directory()));
     }
 
     let files = || {
@@ -113,7 +113,7 @@ pub fn with_its_bind_mounts(cluster: &LabCluster, release: impl FnOnce()) {
             "exec deployment/notes -n shop -- busybox cat /etc/settings.conf /notes/by-client /notes/by-container";
         text(&cluster.try_run(&command.split(' ').collect::<Vec<_>>()))
     };
-    // The container appends a line at each start: once under 0.4.0, and once under this version.
+    // The container appends a line at each start: once under the release, and once under this version.
     let expected = "colour=blue\nuploaded\nwritten\nwritten\n";
     cluster.until("the service has its files", || files() == expected);
 

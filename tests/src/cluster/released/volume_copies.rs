@@ -12,7 +12,7 @@ use crate::cluster::harness::{LabCluster, PATIENCE, string, text, within};
 
 /// The volumes of a released cluster.
 pub struct ReleasedVolumes {
-    commit: &'static str,
+    pub commit: &'static str,
     /// The volume of `db-0`.
     pub moved: &'static str,
     moved_from: &'static str,
@@ -39,6 +39,15 @@ pub const OF_5BCDAB11: ReleasedVolumes = ReleasedVolumes {
     moved_to: "n1",
     with_standby: "pvc-ea77913d-16f8-4f00-9228-7be542bf4ef3",
     deleted: "pvc-0f6fd39c-fe7d-4e4b-9faf-c50b4217845d",
+};
+
+pub const OF_96CE6C27: ReleasedVolumes = ReleasedVolumes {
+    commit: "96ce6c27",
+    moved: "pvc-9533407f-8e0a-4ec6-9a28-81a53b7c2a9c",
+    moved_from: "n2",
+    moved_to: "n1",
+    with_standby: "pvc-d35cae09-018f-4ce9-a458-6dfd7352e05d",
+    deleted: "pvc-855ac764-179b-48fe-96b9-6261d45b977e",
 };
 
 /// The columns of `copepod volume list` that depend neither on the time nor on the file system.
