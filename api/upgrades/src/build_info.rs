@@ -3,7 +3,11 @@
 use std::{fmt, str::FromStr};
 
 use copepod_api::{ClusterLevel, Object, k8s_openapi::api::core::v1::Node};
+use semver::Version;
 use serde::{Deserialize, Serialize};
+
+/// The response header in which a server reports the cluster level to Copepod's own client.
+pub const LEVEL_HEADER: &str = "copepod-level";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -29,33 +33,23 @@ impl BuildInfo {
             version: "0.1.0".to_owned(),
             commit: "unknown".to_owned(),
             architecture: "unknown".to_owned(),
-            oldest_level: ClusterLevel::ONE,
-            newest_level: ClusterLevel::ONE,
+            oldest_level: ClusterLevel::default(),
+            newest_level: ClusterLevel::default(),
         })
     }
 
-    /// The build that a node ran when it was last connected. `None` if another agent, such as a kubelet, runs it.
+    /// The build with which a node last tried to connect. `None` if another agent, such as a kubelet, runs it.
     pub fn last_run_by(node: &Object) -> Option<BuildInfo> {
-        let recorded = BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION));
-        // A leader of version 0.1.0 does not keep the annotation up to date.
         let kubelet_version = node.decoded::<Node>().ok()?.status?.node_info?.kubelet_version;
-        let version = kubelet_version.split_once("+copepod.")?.1;
-        match version == recorded.version {
-            true => Some(recorded),
-            false => Some(BuildInfo { version: version.to_owned(), ..BuildInfo::named(None) }),
-        }
+        kubelet_version.contains("+copepod").then(|| BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION)))
     }
 
     pub fn supports(&self, level: ClusterLevel) -> bool {
         (self.oldest_level..=self.newest_level).contains(&level)
     }
 
-    /// Compares the numbers of the versions. A pre-release counts as its release.
     pub fn is_older_than(&self, other: &BuildInfo) -> bool {
-        let numbers = |build: &BuildInfo| -> Vec<u64> {
-            build.version.split(['.', '-', '+']).take(3).map(|part| part.parse().unwrap_or(0)).collect()
-        };
-        numbers(self) < numbers(other)
+        precedes(&self.version, &other.version)
     }
 
     /// Version and commit, for messages.
@@ -86,6 +80,31 @@ impl BuildInfo {
         let (name, levels) = (self.name(), self.levels());
         Err(format!("the cluster is at level {level}, and Copepod {name} supports only level {levels}"))
     }
+
+    /// Returns why a server refuses this build on `machine`, and what to install there.
+    ///
+    /// The `stored` level is below the server's range until a leader has converted the data, which raises it.
+    pub fn refusal_by(&self, server: &BuildInfo, stored: ClusterLevel, machine: &str) -> Option<String> {
+        let level = stored.max(server.oldest_level);
+        let mut why = self.check_level(level).err()?;
+        if self.newest_level < server.oldest_level {
+            why = format!("Copepod {} cannot run beside Copepod {}", self.name(), server.version);
+        }
+
+        let is_too_new = self.oldest_level > level;
+        let alternative = if is_too_new { ", or upgrade the cluster and finalize that upgrade first" } else { "" };
+        Some(format!("{why}; install Copepod {} on {machine}{alternative}", server.version))
+    }
+}
+
+/// Returns whether a program of this version is too old to work with this one.
+pub fn precedes_previous_release(version: &str) -> bool {
+    precedes(version, ClusterLevel::PREVIOUS_RELEASE)
+}
+
+/// Returns false unless both are semantic versions.
+fn precedes(version: &str, other: &str) -> bool {
+    matches!((Version::parse(version), Version::parse(other)), (Ok(one), Ok(other)) if one.cmp_precedence(&other).is_lt())
 }
 
 /// `copepod VERSION COMMIT ARCHITECTURE OLDEST-NEWEST`. Later versions may add words.

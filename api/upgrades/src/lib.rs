@@ -16,7 +16,7 @@ mod rollout;
 #[cfg(test)]
 mod tests;
 
-pub use build_info::BuildInfo;
+pub use build_info::{BuildInfo, LEVEL_HEADER, precedes_previous_release};
 pub use machines::{
     MachineContact, MachineId, MachineReport, MachineRole, ReleaseBinary, TrialFailure, UpgradeMachine, first_few,
 };

@@ -33,16 +33,19 @@ pub struct UpgradeMachine {
     pub build: Option<BuildInfo>,
     pub is_leader: bool,
     pub contact: MachineContact,
+    /// Whether the build does not support the cluster level.
+    #[serde(default)]
+    pub is_refused: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineContact {
     Reported(Box<MachineReport>),
-    /// It is alive, and there is no report: it was not asked, or runs version 0.1.0.
+    /// It is alive, and there is no report: it was not asked.
     Alive,
     /// It should respond and does not: any server, or a node that is Ready.
     Silent,
-    /// A node that is not Ready. Nothing waits for it.
+    /// A node that is not Ready, or whose agent is refused. Nothing waits for it.
     Absent,
 }
 

@@ -86,19 +86,20 @@ pub fn next_level(level: ClusterLevel, machines: &[UpgradeMachine]) -> Result<Cl
     }
 }
 
-/// Names the nodes that `level` locks out: they are not Ready, so they do not keep the level down.
+/// Names the nodes that `level` locks out: they are absent, so they do not keep the level down.
 pub fn locked_out(level: ClusterLevel, machines: &[UpgradeMachine]) -> Option<String> {
     let absent = machines.iter().filter(|machine| machine.contact == MachineContact::Absent);
     let too_old = absent.filter(|machine| machine.build.as_ref().is_some_and(|build| build.newest_level < level));
     let names = first_few(too_old.map(|machine| &machine.id), ", ");
-    (!names.is_empty())
-        .then(|| format!("not Ready, and refused at level {level} until you install the new version there: {names}"))
+    (!names.is_empty()).then(|| {
+        format!("not connected, and refused at level {level} until you install the new version there: {names}")
+    })
 }
 
 /// One check of the day before an automatic finalization: the level to store, and `UpgradeState::ready_since`.
 ///
 /// The day counts only if the leader's process, which began at `started`, has lived through it. Otherwise the cluster
-/// may have been off, or back at version 0.1.0, which leaves the stored time as it is.
+/// may have been off, which leaves the stored time as it is.
 pub fn watch_health(
     level: ClusterLevel,
     state: &UpgradeState,

@@ -140,7 +140,7 @@ impl UpgradeRollout {
         UpgradeRollout { phase, message, ..self.clone() }
     }
 
-    /// `upgrade to 0.3.0` or `rollback from 0.3.0`.
+    /// `upgrade to VERSION` or `rollback from VERSION`.
     pub fn title(&self) -> String {
         let name = self.binaries.first().map(|binary| binary.build.name()).unwrap_or_default();
         format!("{} {name}", if self.is_rollback { "rollback from" } else { "upgrade to" })
@@ -227,8 +227,10 @@ impl UpgradeRollout {
 /// Why a rollout leaves a machine as it is.
 pub(crate) fn skip_reason(rollout: &UpgradeRollout, machine: &UpgradeMachine) -> Option<&'static str> {
     match &machine.contact {
+        MachineContact::Absent if machine.is_refused => {
+            Some("is refused for its version, and must be upgraded by hand")
+        }
         MachineContact::Absent => Some("is not Ready"),
-        MachineContact::Alive if !rollout.is_rollback => Some("runs a version without remote upgrades"),
         MachineContact::Reported(report) if !report.allows_remote_upgrades && !rollout.is_done(report) => {
             Some("has remoteUpgrades set to false")
         }

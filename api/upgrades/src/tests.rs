@@ -40,12 +40,12 @@ fn cluster(words: &str) -> Vec<UpgradeMachine> {
         let (build, contact) = match special {
             "silent" => (None, MachineContact::Silent),
             "absent" => (build, MachineContact::Absent),
-            "0.1.0" => (Some(BuildInfo::named(None)), MachineContact::Alive),
+            "refused" => (Some(BuildInfo::named(None)), MachineContact::Absent),
             _ => (build, MachineContact::Reported(Box::new(report))),
         };
         let role = if name.starts_with('s') { MachineRole::Server } else { MachineRole::Node };
         let id = MachineId { role, name: name.trim_end_matches('*').to_owned() };
-        UpgradeMachine { id, build, is_leader: name.ends_with('*'), contact }
+        UpgradeMachine { id, build, is_leader: name.ends_with('*'), contact, is_refused: special == "refused" }
     };
     words.split(' ').map(machine).collect()
 }
@@ -135,9 +135,9 @@ fn a_failed_trial_stops_its_own_rollout_only() {
 #[test]
 fn skipped_nodes_are_named() {
     assert_eq!(
-        play(rollout(false), "s1* n1:absent n2:manual n3:0.1.0 n4"),
+        play(rollout(false), "s1* n1:absent n2:manual n3:refused n4"),
         "s1 n4 Incomplete: some machines were skipped: node n1 is not Ready, node n2 has remoteUpgrades set to false, \
-         node n3 runs a version without remote upgrades"
+         node n3 is refused for its version, and must be upgraded by hand"
     );
 }
 
@@ -146,7 +146,6 @@ fn preflight_says_what_is_in_the_way() {
     let cases = [
         (false, "s1* s2:silent s3", 2, "server s2 does not respond"),
         (false, "s1* s2:manual", 2, "server s2 has remoteUpgrades set to false; replace"),
-        (false, "s1* s2:0.1.0", 2, "server s2 runs a version without remote upgrades"),
         (false, "s1* n1:arm", 2, "node n1 needs a binary for arm64"),
         (false, "s1* n1:key", 2, "node n1 requires a signature"),
         (false, "s1* n1:full", 2, "node n1 needs 40 MiB more disk space"),
@@ -159,17 +158,17 @@ fn preflight_says_what_is_in_the_way() {
         assert!(refusal.contains(expected), "{words}: {refusal}");
     }
     let (machines, mut rollout) = (cluster("s1* n1:manual n2:absent n3"), rollout(false));
-    assert_eq!(preflight(&rollout, &machines, ClusterLevel::TWO).unwrap().len(), 2);
+    assert_eq!(preflight(&rollout, &machines, ClusterLevel(2)).unwrap().len(), 2);
     rollout.binaries.push(binary("other", "0.3.0 cccc arm64 2-3"));
-    assert!(preflight(&rollout, &machines, ClusterLevel::TWO).unwrap_err().contains("different builds"));
+    assert!(preflight(&rollout, &machines, ClusterLevel(2)).unwrap_err().contains("different builds"));
 }
 
 #[test]
 fn the_level_rises_only_when_all_servers_and_living_nodes_support_it() {
-    let next = |words| next_level(ClusterLevel::TWO, &cluster(words)).map(|level| level.0);
+    let next = |words| next_level(ClusterLevel(2), &cluster(words)).map(|level| level.0);
     assert_eq!((next("s1* n1"), next("s1*:new n1:new n2:absent")), (Ok(2), Ok(3)));
     assert_eq!(next("s1*:new s2:silent n1"), Err("server s2 does not respond, node n1 runs 0.2.0 (aaaa)".to_owned()));
-    assert_eq!(next_level(ClusterLevel::ONE, &cluster("s1*:new n1")), Ok(ClusterLevel::TWO));
+    assert_eq!(next_level(ClusterLevel(1), &cluster("s1*:new n1")), Ok(ClusterLevel(2)));
 }
 
 #[test]
@@ -179,17 +178,38 @@ fn machines_that_hold_a_rollout_up_or_that_a_level_locks_out_are_named() {
     assert_eq!(rollout.awaited(&machines).as_deref(), Some("no response from server s3"));
     assert_eq!(rollout.awaited(&machines[..2]), None);
     assert!(locked_out(ClusterLevel(3), &machines).unwrap().ends_with("there: node n1"));
-    assert_eq!(locked_out(ClusterLevel::TWO, &machines), None);
+    assert_eq!(locked_out(ClusterLevel(2), &machines), None);
 }
 
 #[test]
 fn versions_are_compared_as_numbers() {
     let build = |version: &str| binary("", &format!("{version} a amd64 1-2")).build;
-    for (one, other, is_older) in
-        [("0.9.0", "0.10.0", true), ("1.0.0", "0.10.0", false), ("0.2.0", "0.2.0-rc.1", false)]
-    {
+    for (one, other, is_older) in [
+        ("0.9.0", "0.10.0", true),
+        ("1.0.0", "0.10.0", false),
+        ("0.2.0-rc.1", "0.2.0", true),
+        ("0.2.0+a", "0.2.0+b", false),
+    ] {
         assert_eq!(build(one).is_older_than(&build(other)), is_older, "{one} {other}");
     }
+}
+
+#[test]
+fn a_refusal_names_the_version_to_install() {
+    let server = binary("", "0.6.0 a amd64 5-6").build;
+    let refusal = |build: &str, stored| binary("", build).build.refusal_by(&server, ClusterLevel(stored), "node n1");
+    let install = "install Copepod 0.6.0 on node n1";
+
+    for stored in [1, 4, 5] {
+        assert_eq!(refusal("0.5.0 b amd64 1-5", stored), None);
+        let expected = format!("Copepod 0.4.0 (b) cannot run beside Copepod 0.6.0; {install}");
+        assert_eq!(refusal("0.4.0 b amd64 1-4", stored), Some(expected));
+    }
+
+    let finalized = format!("the cluster is at level 6, and Copepod 0.5.0 (b) supports only level 1-5; {install}");
+    assert_eq!(refusal("0.5.0 b amd64 1-5", 6), Some(finalized));
+    let too_new = refusal("0.7.0 b amd64 6-7", 5).unwrap();
+    assert!(too_new.ends_with(&format!("6-7; {install}, or upgrade the cluster and finalize that upgrade first")));
 }
 
 #[test]
@@ -208,22 +228,22 @@ fn the_day_begins_again_when_a_server_is_missed_or_the_leader_has_not_seen_all_o
     let hour = |hours: i64| START + SignedDuration::from_hours(hours);
     let watch = |words: &str, since: Option<i64>, started: i64, now: i64| {
         let state = UpgradeState { ready_since: since.map(hour), ..UpgradeState::default() };
-        let (level, since) = watch_health(ClusterLevel::ONE, &state, cluster(words), hour(started), hour(now));
+        let (level, since) = watch_health(ClusterLevel(1), &state, cluster(words), hour(started), hour(now));
         (level.0, since)
     };
     assert_eq!(watch("s1* n1", None, 0, 1), (1, Some(hour(1))));
     assert_eq!(watch("s1* n1", Some(1), 0, 24), (1, Some(hour(1))));
     assert_eq!(watch("s1* n1", Some(1), 0, 25), (2, None));
-    assert_eq!(watch("s1* n1", Some(1), 99, 100), (1, Some(hour(100))), "it was back at 0.1.0 for days");
+    assert_eq!(watch("s1* n1", Some(1), 99, 100), (1, Some(hour(100))), "it was off for days");
     assert_eq!(watch("s1* n1:silent", Some(1), 0, 25), (1, Some(hour(1))));
     assert_eq!(watch("s1* s2:silent", Some(1), 0, 25), (1, None));
-    assert_eq!(watch("s1* n1:0.1.0", Some(1), 0, 25), (1, None));
+    assert_eq!(watch("s1* n1:refused", Some(1), 0, 25), (2, None));
 }
 
 #[test]
 fn a_build_is_read_as_it_is_written_and_anything_else_counts_as_the_first_version() {
     assert_eq!(BuildInfo::named(Some(&format!("{} later", new().build))), new().build);
     for text in ["", "copepod 1 2 3", "copepod 0.3.0 \u{1b}[2J amd64 1-9", "copepod 0.3.0 a amd64 x-9"] {
-        assert_eq!(BuildInfo::named(Some(text)).newest_level, ClusterLevel::ONE, "{text}");
+        assert_eq!(BuildInfo::named(Some(text)).newest_level, ClusterLevel(1), "{text}");
     }
 }

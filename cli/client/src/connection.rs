@@ -24,6 +24,7 @@ pub(crate) mod ports;
 mod relay;
 pub mod rest_mapper;
 mod selection;
+mod server_version;
 pub mod streams;
 pub mod transactions;
 
@@ -70,7 +71,9 @@ pub(crate) use self::{
     selection::warn_if_not_preferred,
 };
 use crate::{
-    connection::{idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink},
+    connection::{
+        idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink, server_version::ServerCheck,
+    },
     error::{CliError, CliResult, ErrorContext, FailureCause},
 };
 
@@ -85,8 +88,8 @@ const KEEPALIVE: TcpKeepalive =
 /// Upper bound of a response's size; larger ones are not for a terminal.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The usual `User-Agent`.
-const AGENT_NAME: &str = concat!("copepod/", env!("CARGO_PKG_VERSION"));
+/// The usual name in the `User-Agent`.
+const AGENT_NAME: &str = "copepod";
 
 const JSON: &str = "application/json";
 
@@ -103,12 +106,14 @@ pub type ApiWebSocket = WebSocketStream<Box<dyn Stream>>;
 pub struct Client {
     access: Arc<RestConfig>,
     tls: TlsConnector,
-    /// The `User-Agent`. The server names the field manager after it, and the history shows that.
+    /// The name in the `User-Agent`. The server names the field manager after it, and the history shows that.
     agent: &'static str,
     /// Connections that no request uses at the moment, if they are kept.
     idle: Option<Arc<IdleConnections<RequestSender>>>,
     /// The response that `Client::limits` reuses. Clones share it.
     pub(crate) known_limits: Arc<OnceLock<Value>>,
+    /// The check of the server's version. Clones share it.
+    server_check: Arc<ServerCheck>,
     /// The address that answered last: 0 is the kubeconfig's server, and the fallbacks follow. Clones share it.
     active: Arc<AtomicUsize>,
     /// The name of the server that must answer. Without it, any server may.
@@ -166,6 +171,7 @@ impl Client {
             agent: AGENT_NAME,
             idle: None,
             known_limits: Arc::default(),
+            server_check: Arc::default(),
             active: Arc::default(),
             member: None,
             is_fallback: false,
@@ -204,6 +210,11 @@ impl Client {
     /// The kubeconfig's client certificate, PEM.
     pub fn certificate_pem(&self) -> Option<&str> {
         self.access.client.as_ref().map(|(certificate, _)| certificate.as_str())
+    }
+
+    /// The server refuses a client whose version is too old.
+    fn user_agent(&self) -> String {
+        format!("{}/{}", self.agent, env!("CARGO_PKG_VERSION"))
     }
 
     fn token(&self) -> CliResult<Option<String>> {
@@ -385,6 +396,8 @@ impl Client {
 
     /// Upgrades to a WebSocket, if the server agrees.
     pub async fn websocket(&self, path: &str, protocol: &str) -> CliResult<Result<ApiWebSocket, Status>> {
+        self.check_server().await?;
+
         let stream = match self.link().await? {
             ServerLink::Unused(stream) => stream,
             // The handshake needs an unused stream. If a load balancer chooses another server, that one forwards it.
@@ -394,7 +407,7 @@ impl Client {
         let request = Request::builder()
             .uri(format!("wss://{}{path}", self.address()))
             .header(header::HOST, self.address())
-            .header(header::USER_AGENT, self.agent)
+            .header(header::USER_AGENT, self.user_agent())
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, "websocket")
             .header(header::SEC_WEBSOCKET_VERSION, "13")
@@ -494,10 +507,14 @@ impl KeepAliveConnection {
         Ok((code, bytes))
     }
 
-    async fn request(&mut self, mut request: Request<Bytes>) -> CliResult<http::Response<hyper::body::Incoming>> {
+    /// Sends a request without the check of the server's version.
+    async fn send_unchecked(
+        &mut self,
+        mut request: Request<Bytes>,
+    ) -> CliResult<http::Response<hyper::body::Incoming>> {
         let headers = request.headers_mut();
         headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static(JSON));
-        headers.insert(header::USER_AGENT, HeaderValue::from_static(self.client.agent));
+        headers.insert(header::USER_AGENT, self.client.user_agent().parse().context("invalid user agent")?);
         headers.insert(header::HOST, self.client.address().parse().context("invalid server address")?);
         self.client.prepare(headers)?;
         self.sender.send_request(request.map(Full::new)).await.map_err(|error| self.client.broken(&error))

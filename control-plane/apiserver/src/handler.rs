@@ -30,7 +30,11 @@ use crate::{
     },
     callers::{self, StreamAccess},
     certificates::CertificateCall,
-    connections::{cut_off::CutOff, routes::ServerRoutes},
+    client_version,
+    connections::{
+        cut_off::CutOff,
+        routes::{DirectHandler, ServerRoutes},
+    },
     discovery, extension_proxy,
     extensions::aggregation,
     flow_control::{FlowClassification, Seat},
@@ -64,7 +68,9 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub fn routes(front: ApiFrontend) -> ServerRoutes {
     let front = Arc::new(front);
     let router = router(front.clone());
-    ServerRoutes { router, api: Some(Arc::new(move |request| Box::pin(handle(State(front.clone()), request)))) }
+    let handling = front.clone();
+    let api: DirectHandler = Arc::new(move |request| Box::pin(handle(State(handling.clone()), request)));
+    client_version::checked(ServerRoutes { router, api: Some(api) }, front)
 }
 
 pub fn router(front: Arc<ApiFrontend>) -> Router {

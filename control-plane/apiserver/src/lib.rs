@@ -10,6 +10,7 @@ mod audit_query;
 mod auth;
 mod callers;
 mod certificates;
+mod client_version;
 mod connections;
 mod discovery;
 mod extension_proxy;

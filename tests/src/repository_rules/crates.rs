@@ -57,6 +57,7 @@ pub const CRATES: &[CrateRule] = &[
         "apiserver",
         &[
             "api",
+            "upgrades",
             "audit",
             "store",
             "access",
@@ -71,7 +72,10 @@ pub const CRATES: &[CrateRule] = &[
             "base",
         ],
     ),
-    impure("nodes", &["access", "api", "base", "upgrades", "routes", "store", "gateways", "identity", "proto"]),
+    impure(
+        "nodes",
+        &["access", "api", "base", "binaries", "upgrades", "routes", "store", "gateways", "identity", "proto"],
+    ),
     impure(
         "bootstrap",
         &["api", "binaries", "identity", "store", "access", "registry", "controllers", "replica", "apiserver"],

@@ -29,6 +29,7 @@ const PURE_MAY_USE: &[&str] = &[
     "memchr",
     "regex",
     "saphyr-parser",
+    "semver",
     "serde",
     "serde_json",
     "sha2",

@@ -200,5 +200,6 @@ pub async fn is_ready(kubeconfig: &Path) -> bool {
 }
 
 async fn is_ready_within(client: &Client, limit: Duration) -> bool {
+    let client = client.without_version_check();
     matches!(timeout(limit, client.api::<Namespace>(None).get("default")).await, Ok(Ok(Ok(_))))
 }

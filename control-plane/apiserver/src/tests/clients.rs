@@ -1,6 +1,6 @@
 //! What clients of Kubernetes rely on beyond its documentation: keys, older paths and versions, and lenient decoders.
 
-use copepod_api::config_copies::PINS;
+use copepod_api::{ClusterLevel, config_copies::PINS};
 use futures::StreamExt;
 use http::Method;
 use serde_json::{Value, json};
@@ -10,6 +10,7 @@ use super::{MAPS, MERGE, PODS, cluster, map, pod, revision};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const EVENTS: &str = "/api/v1/namespaces/default/events";
+const OWN_CLIENT: &str = concat!("copepod/", env!("CARGO_PKG_VERSION"));
 const JSON_PATCH: &str = "application/json-patch+json";
 
 fn deployment() -> Value {
@@ -38,8 +39,30 @@ async fn every_way_of_reading_shows_the_keys_that_go_writes() {
     }
     let converted = http.get("/apis/events.k8s.io/v1/namespaces/default/events/e").await.json();
     assert_eq!(converted.get("deprecatedLastTimestamp"), Some(&Value::Null));
-    let stored = http.send(Method::GET, &format!("{EVENTS}/e"), &[("user-agent", "copepod/0.2.0")], "").await;
+    let stored = http.send(Method::GET, &format!("{EVENTS}/e"), &[("user-agent", OWN_CLIENT)], "").await;
     assert_eq!(stored.json().get("lastTimestamp"), None);
+}
+
+#[tokio::test]
+async fn only_an_old_copepod_client_is_refused_and_it_can_still_ask_for_the_version() {
+    let (_server, http) = cluster().await;
+    let old = [("user-agent", "copepod/0.4.0")];
+    for (method, path) in
+        [(Method::GET, MAPS), (Method::POST, "/copepod/v1/apply"), (Method::POST, "/copepod/v1/upgrade")]
+    {
+        let refused = http.send(method, path, &old, "").await;
+        assert_eq!(refused.code, 412, "{path}");
+        assert!(refused.text.contains(concat!("install Copepod ", env!("CARGO_PKG_VERSION"))), "{}", refused.text);
+    }
+    assert_eq!(http.send(Method::GET, "/version", &old, "").await.code, 200);
+
+    let previous = format!("copepod/{}", ClusterLevel::PREVIOUS_RELEASE);
+    for (agent, gets_level) in
+        [(&*previous, true), (OWN_CLIENT, true), ("kubectl/0.1.0", false), ("copepod-operator/0.1.0", false)]
+    {
+        let served = http.send(Method::GET, MAPS, &[("user-agent", agent)], "").await;
+        assert_eq!((served.code, served.headers.contains_key("copepod-level")), (200, gets_level), "{agent}");
+    }
 }
 
 #[tokio::test]
