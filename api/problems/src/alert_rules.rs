@@ -31,6 +31,7 @@ rules! {
     NODE_PRESSURE: "KubeNodePressure" Warning 60,
     NODE_DEGRADED: "NodeDegraded" Warning 120,
     NODE_DISK_FAILING: "NodeDiskFailing" Critical 10,
+    NODE_AGENT_REFUSED: "NodeAgentRefused" Critical 0,
     REBOOT_STOPPED: "RebootStopped" Critical 0,
     NODE_DISK_FILLING: "NodeFilesystemAlmostOutOfSpace" Warning 0,
     CANNOT_LOSE_NODE: "CannotLoseNode" Warning 600,

@@ -30,8 +30,8 @@ use copepod_api::{
     time::SignedDuration,
 };
 use copepod_diagnosis::{
-    DISK_FAILING, INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness, is_unhealthy,
-    keeps_pods_away,
+    AGENT_REFUSED, DISK_FAILING, INTERNAL_ERROR, NAME_SERVERS_DOWN, PODS_UNREACHABLE, REPORT_BUG, cron_job_lateness,
+    is_unhealthy, keeps_pods_away,
 };
 use copepod_problems::{AlertRule, AlertSeverity, Cause, ControlPlaneOutage, FindingSubject};
 use copepod_store::View;
@@ -120,6 +120,9 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
                     }
                     _ if unhealthy.reason.as_deref() == Some(DISK_FAILING) => {
                         Symptom::of(AlertRule::NODE_DISK_FAILING, node)
+                    }
+                    _ if unhealthy.reason.as_deref() == Some(AGENT_REFUSED) => {
+                        Symptom::of(AlertRule::NODE_AGENT_REFUSED, node)
                     }
                     type_ if keeps_pods_away(type_, &unhealthy.status) => Symptom::of(TAKES_NO_PODS, node),
                     type_ if type_.ends_with("Pressure") => Symptom::of(AlertRule::NODE_PRESSURE, node),

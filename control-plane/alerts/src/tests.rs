@@ -187,7 +187,12 @@ fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
     rolled_back["status"]["conditions"].as_array_mut().unwrap().push(mark);
     let overdue =
         json!({"spec": {"schedule": "* * * * *", "timeZone": "UTC"}, "status": {"lastSuccessfulTime": at(0)}});
+    let refused = json!({"status": {"conditions": [
+        {"type": "Ready", "status": "True"},
+        {"type": "AssignmentsNotApplied", "status": "True", "reason": "AgentVersionRefused", "message": "install Copepod 9"},
+    ]}});
     let table = [
+        (object("Node", "n2", refused), "NodeAgentRefused node/n2", "install Copepod 9"),
         (node("n2", "Unknown"), "KubeNodeNotReady node/n2", "copepod agent status"),
         (of_node("DiskPressure"), "KubeNodePressure node/n2", "free disk space"),
         (of_node("AddressConflict"), "NodeDegraded node/n2", "AddressConflict"),

@@ -68,6 +68,9 @@ pub const NAME_SERVERS_DOWN: &str = "NameServersDown";
 /// The reason of a node's `DiskPressure` if its disk returns errors, however much space it has.
 pub const DISK_FAILING: &str = "DiskFailing";
 
+/// The reason of a node's `AssignmentsNotApplied` while its agent is refused for its version.
+pub const AGENT_REFUSED: &str = "AgentVersionRefused";
+
 /// Returns whether this condition keeps all new pods away from a node that is Ready.
 pub fn keeps_pods_away(type_: &str, status: &str) -> bool {
     status == "True" && ["NetworkUnavailable", "AssignmentsNotApplied", PODS_CANNOT_START].contains(&type_)
@@ -241,6 +244,10 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         ),
         ("Node", "Ready", TRIAL_FAILED) => (Cause::NodeNotReady, "run `copepod check` on the node"),
         ("Node", PODS_CANNOT_START, _) => (Cause::NodeUnhealthy, "the agent tries again every 10 s"),
+        ("Node", _, AGENT_REFUSED) => (
+            Cause::NodeUnhealthy,
+            "install that version on the node by hand, and restart its agent; its pods keep running meanwhile",
+        ),
         ("Node", CIDR_OVERLAP, _) => (Cause::NodeUnhealthy, ""),
         ("Node", "Ready", NOT_CONNECTED_SINCE_RESTORE) => (
             Cause::NodeNotReady,

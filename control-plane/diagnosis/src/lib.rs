@@ -47,7 +47,7 @@ use serde_json::json;
 
 pub use backup_protection::is_backed_up_only_locally;
 pub use commands::patch_command;
-pub use conditions::{DISK_FAILING, NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy, keeps_pods_away};
+pub use conditions::{AGENT_REFUSED, DISK_FAILING, NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy, keeps_pods_away};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;

@@ -175,8 +175,12 @@ const BATCH_SIZE_MAX: usize = 100;
 /// Treats every node with a copepod agent as alive when this server begins to lead.
 pub fn assume_alive(hub: &NodeHub, view: &View) {
     hub.adapt_heartbeat(view.count(&NODES));
-    let nodes = view.objects(&NODES, None).filter(|node| is_ours(node));
-    nodes.for_each(|node| hub.assume_alive(node.key.name()));
+    for node in view.objects(&NODES, None).filter(|node| is_ours(node)) {
+        hub.assume_alive(node.key.name());
+        if status::is_refused(node) {
+            hub.note_refused(node.key.name());
+        }
+    }
 }
 
 /// Whether a copepod agent runs the node. Others, such as a kubelet, hold no session here.
@@ -240,5 +244,23 @@ mod tests {
         assert_eq!([of("alive"), of("dead")], [Some(Readiness::Alive), None]);
         let _session = hub.open("dead", tokio::sync::mpsc::channel(1).0);
         assert_eq!(of("dead"), Some(Readiness::Alive));
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_the_next_attempt_of_a_refused_agent_but_not_after_its_replacement() {
+        let conditions = json!([
+            {"type": "Ready", "status": "True"},
+            {"type": "AssignmentsNotApplied", "status": "True", "reason": "AgentVersionRefused"},
+        ]);
+        let status = json!({"conditions": conditions, "nodeInfo": {"kubeletVersion": "v1.36.0+copepod.0.4.0"}});
+        let value = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "status": status});
+        let node = Object::store(Key::new(NODES, "", "n1"), &EncodedObject::encode(&value), Revision(1)).unwrap();
+        let hub = NodeHub::new();
+
+        assume_alive(&hub, &View::restore(Revision(1), Timestamp::UNIX_EPOCH, [node]));
+        assert!((20..=34).contains(&hub.remaining_grace("n1").unwrap().as_secs()));
+
+        hub.close(&hub.open("n1", tokio::sync::mpsc::channel(1).0), true);
+        assert_eq!(hub.remaining_grace("n1"), Some(Duration::ZERO));
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Key, NodeReadiness, Object, Request, RequestAction, StatusResult, Timestamp, User,
+    Key, NodeReadiness, Object, Request, RequestAction, StatusResult, Timestamp, User,
     k8s_openapi::api::{coordination::v1::Lease, core::v1::Node},
     node::LEASES_NAMESPACE,
     resource::NODES,
@@ -51,8 +51,8 @@ impl NodeLeases {
 
     /// Returns whether the leader has to be notified of readers.
     pub fn are_renewed_on_demand(&self) -> bool {
-        let view = self.store.view();
-        allows_pauses(view.level(), view.count(&NODES))
+        // A reader should not wait for more than one transaction.
+        self.store.view().count(&NODES) <= BATCH_SIZE_MAX
     }
 
     /// Notes on the leader that a client reads the Leases, and returns when they are current.
@@ -171,12 +171,6 @@ fn missed_renewal(node: &Object, renewed: Option<Timestamp>, interval: Duration)
     (renewed? < lost_at.checked_sub(interval).ok()?).then_some(lost_at)
 }
 
-/// Returns whether renewals may pause. Servers of version 0.3.0 do not report their readers, and a reader should not wait
-/// for more than one transaction.
-fn allows_pauses(level: ClusterLevel, n_nodes: usize) -> bool {
-    level >= ClusterLevel::FOUR && n_nodes <= BATCH_SIZE_MAX
-}
-
 /// Returns `None` if a renewal is due.
 fn time_until_due(renewed_at: Option<Instant>) -> Option<Duration> {
     RENEWAL_MIN.checked_sub(renewed_at?.elapsed()).filter(|left| !left.is_zero())
@@ -277,13 +271,6 @@ mod tests {
             let missed = missed_renewal(&node, Timestamp::from_second(renewed).ok(), RENEWAL_MIN);
             assert_eq!(missed.map(Timestamp::as_second), expected, "{ready}, renewed at {renewed}");
         }
-    }
-
-    #[test]
-    fn renewals_pause_only_in_a_small_cluster_whose_servers_all_report_readers() {
-        assert!(allows_pauses(ClusterLevel::FOUR, 100));
-        assert!(!allows_pauses(ClusterLevel::FOUR, 101));
-        assert!(!allows_pauses(ClusterLevel::THREE, 1));
     }
 
     #[tokio::test(start_paused = true)]

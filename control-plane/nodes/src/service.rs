@@ -5,11 +5,13 @@ use std::{net::IpAddr, pin::Pin, sync::Arc};
 use copepod_access::node_keys::{NodeKeyStanding, SESSION_ATTRIBUTE};
 use copepod_api::{
     ClusterNetwork, Key, NodeReadiness, Object, Revision, Timestamp, User,
-    node::mesh::CHECKED_PEERS_MAX,
+    k8s_openapi::api::core::v1::Node,
+    node::{mesh::CHECKED_PEERS_MAX, restriction::NODE_SERVICE_USER},
     resource::{NODES, PODS},
     time::rfc3339,
 };
 use copepod_base::task;
+use copepod_binaries::running_build;
 use copepod_identity::{CertifiedPublicKey, NODES_GROUP, certified_key_of_pem};
 use copepod_proto::nodes::{
     CheckPeersReply, CheckPeersRequest, FromNode, JoinReply, JoinRequest, Network, Redirect, RelayedDatagram,
@@ -171,12 +173,21 @@ impl Nodes for NodeService {
                 return Err(Status::unavailable(self.store.full_disk().unwrap_or_else(usual)));
             }
         }
+
+        let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
+        if let Some(why) = build.refusal_by(running_build(), self.store.view().level(), &format!("node {node}")) {
+            // Neither a replaced key nor a copy of a connected machine speaks for the node.
+            if self.current_node_of(&request).is_ok() && !self.hub.is_connected(&node) {
+                self.keep_refused_node(&node, &build, &why).await;
+            }
+            return Err(Status::failed_precondition(why));
+        }
+
         let key = request.extensions().get::<CertifiedPublicKey>().cloned();
         let caller = request.extensions().get::<CallerAddress>().map(|caller| caller.0);
         let instance = request.metadata().get(copepod_proto::AGENT_INSTANCE).and_then(|text| text.to_str().ok());
         let instance: String = instance.unwrap_or_default().chars().take(INSTANCE_CHARS_MAX).collect();
         self.admit_session(&node, key.as_ref(), &instance, caller).await?;
-        let build = BuildInfo::named(request.metadata().get(BuildInfo::HEADER).and_then(|text| text.to_str().ok()));
         let authority = request.metadata().get(copepod_identity::BUNDLE_METADATA).and_then(|text| text.to_str().ok());
         let authority = authority.filter(|_| self.issuer.is_authority_rotated()).map(str::to_owned);
         let mut inbound = request.into_inner();
@@ -186,7 +197,6 @@ impl Nodes for NodeService {
         };
         let mut reported_node: Value = serde_json::from_slice(&hello.node)
             .map_err(|error| Status::invalid_argument(format!("hello.node is not valid JSON: {error}")))?;
-        // Written here, because an agent that went back to version 0.1.0 would leave its successor's word in place.
         if let Some(metadata) = reported_node.get_mut("metadata").and_then(Value::as_object_mut)
             && let Some(annotations) = metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
         {
@@ -296,6 +306,22 @@ impl NodeService {
                 self.hub.news.add(user_of(node), event.to_string().into());
             }
         })
+    }
+
+    /// Keeps the node of a refused agent from failing, because its containers still run, and records the reason.
+    async fn keep_refused_node(&self, node: &str, build: &BuildInfo, why: &str) {
+        let view = self.store.view();
+        let Some(stored) = view.object(&Key::new(NODES, "", node)) else { return };
+        self.hub.note_refused(node);
+
+        let user = User::system(NODE_SERVICE_USER);
+        let Some(condition) = status::refused_agent(stored, &user, why, &rfc3339(Timestamp::now())) else { return };
+        tracing::warn!(node, "refused an agent: {why}");
+        let patch = json!({"metadata": {"annotations": {BuildInfo::ANNOTATION: build.to_string()}}});
+        let requests = vec![condition, copepod_api::Request::merge::<Node>(&user, "", node, patch)];
+        if let Err(status) = self.store.submit(requests).await {
+            tracing::warn!(node, %status, "failed to record the refusal; will retry at the agent's next attempt");
+        }
     }
 
     /// Creates the Node object or brings it in line with the agent's report, and marks the node as ready.

@@ -154,11 +154,7 @@ impl NodeTunnels {
     /// Has a node save or restore a volume.
     pub async fn volume_content(&self, node: &str, transfer: &VolumeTransfer) -> Result<TunnelChannels, Status> {
         let request = serde_json::to_string(transfer).map_err(Status::internal)?;
-        self.link(node, open_tunnel::Request::VolumeContent(request)).await.map_err(|status| match status.code() {
-            // It does not know the request.
-            400 => Status::bad_request(format!("the agent on node {node} is too old for this request; upgrade it")),
-            _ => status,
-        })
+        self.link(node, open_tunnel::Request::VolumeContent(request)).await
     }
 
     /// Sends a node an encoded order of an upgrade, and returns its answer.

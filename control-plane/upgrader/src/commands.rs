@@ -82,8 +82,7 @@ pub(crate) fn require_no_transfer(view: &copepod_store::View) -> StatusResult<()
     )))
 }
 
-/// Returns whether an operation copies files, or is about to. Version 0.3.0 ignores operations, so after a rollback a
-/// pending one would not begin until the next upgrade.
+/// Returns whether an operation copies files, or is about to.
 fn is_transferring(operation: &StoredOperation) -> bool {
     let has_files_in_place = matches!(operation.spec.source, OperationSource::Standby | OperationSource::Copy { .. });
     !has_files_in_place && !operation.spec.repeats && operation.status.phase <= OperationPhase::Switch

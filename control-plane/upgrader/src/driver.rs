@@ -72,7 +72,7 @@ impl ClusterUpgrades {
     ) -> StatusResult<()> {
         answers.retain(|name, contact| match contact {
             MachineContact::Reported(report) => !report.is_on_trial && rollout.batch.iter().all(|id| id.name != *name),
-            contact => *contact == MachineContact::Alive,
+            _ => false,
         });
         let machines = self.survey_with_nodes(answers).await;
         let next = match rollout.next(&machines, Timestamp::now()) {

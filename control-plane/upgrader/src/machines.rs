@@ -11,7 +11,7 @@ use axum::{
     routing::post,
 };
 use bytes::Bytes;
-use copepod_api::{NodeReadiness, Object, Status, StatusResult, resource::NODES};
+use copepod_api::{ClusterLevel, NodeReadiness, Object, Status, StatusResult, resource::NODES};
 use copepod_base::task;
 use copepod_rpc::caller_authorization;
 use copepod_store::LeaderLocation;
@@ -35,9 +35,6 @@ const ORDER_MAX: Duration = Duration::from_secs(60);
 
 /// How many nodes are asked at once.
 const QUESTIONS_MAX: usize = 64;
-
-/// The code with which a machine of version 0.1.0 is said to have refused an order.
-const UNKNOWN_ORDER: u16 = 400;
 
 /// What nodes have answered, by name.
 pub type NodeAnswers = BTreeMap<String, MachineContact>;
@@ -64,7 +61,7 @@ impl ClusterUpgrades {
     }
 
     /// Returns whether a server responds and is up to date. Unlike a report, this does not wait for the checksum of its
-    /// binary, which can time out on a busy machine. Servers support it from cluster level 4 on.
+    /// binary, which can time out on a busy machine.
     pub(super) async fn is_server_healthy(&self, name: &str) -> bool {
         let probe = async {
             if name == self.name {
@@ -105,7 +102,6 @@ impl ClusterUpgrades {
         let body = to_bytes(body, CHUNK_BYTES).await.map_err(Status::internal)?;
         match head.status {
             StatusCode::OK => Ok(body),
-            StatusCode::NOT_FOUND => Err(Status::new(UNKNOWN_ORDER, "BadRequest", "it has no remote upgrades")),
             code => {
                 let status = serde_json::from_slice(&body).ok().and_then(Status::from_value);
                 Err(status.unwrap_or_else(|| Status::internal(code)))
@@ -116,7 +112,6 @@ impl ClusterUpgrades {
     async fn contact(&self, id: &MachineId) -> MachineContact {
         match self.order(id, &MachineOrder::Report, &[]).await {
             Ok(report) => MachineContact::Reported(Box::new(report)),
-            Err(status) if status.code() == UNKNOWN_ORDER => MachineContact::Alive,
             Err(_) => MachineContact::Silent,
         }
     }
@@ -129,32 +124,34 @@ impl ClusterUpgrades {
             let contact = self.contact(&id).await;
             let build = match &contact {
                 MachineContact::Reported(report) => Some(report.running.build.clone()),
-                MachineContact::Alive => Some(BuildInfo::named(None)),
-                MachineContact::Silent | MachineContact::Absent => None,
+                _ => None,
             };
-            UpgradeMachine { id, build, is_leader: leader == Some(member.id), contact }
+            UpgradeMachine { id, build, is_leader: leader == Some(member.id), contact, is_refused: false }
         });
         let mut machines = join_all(servers).await;
         let view = self.store.view();
-        machines.extend(view.objects(&NODES, None).filter_map(|node| self.describe_node(node)));
+        machines.extend(view.objects(&NODES, None).filter_map(|node| self.describe_node(node, view.level())));
         machines
     }
 
     /// `None` if another agent, such as a kubelet, runs the node.
-    fn describe_node(&self, node: &Object) -> Option<UpgradeMachine> {
+    fn describe_node(&self, node: &Object, level: ClusterLevel) -> Option<UpgradeMachine> {
         let id = MachineId { role: MachineRole::Node, name: node.key.name().to_owned() };
         let is_connected = self.hub.is_connected(&id.name);
         let build = match is_connected {
             true => BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION)),
             false => BuildInfo::last_run_by(node)?,
         };
+        let is_refused = !build.supports(level);
         let contact = match (is_connected, node.node_facts().health) {
             (true, _) => MachineContact::Alive,
+            // Its node may be Ready, but it takes no orders, and a higher level changes nothing for it.
+            (false, _) if is_refused => MachineContact::Absent,
             (false, NodeReadiness::Ready) if self.store.leader() == LeaderLocation::Here => MachineContact::Silent,
             (false, NodeReadiness::Ready) => MachineContact::Alive,
             (false, _) => MachineContact::Absent,
         };
-        Some(UpgradeMachine { id, build: Some(build), is_leader: false, contact })
+        Some(UpgradeMachine { id, build: Some(build), is_leader: false, contact, is_refused })
     }
 
     /// `survey` with the reports of connected nodes. Only those that are not in `answers` are asked.

@@ -2,7 +2,7 @@
 //! long ago the last one expired.
 //!
 //! The leader records the key at the start of a node's first session, or when a machine joins in the place of another.
-//! Servers of version 0.2.0 leave the latter to the session too: then the key that was certified later counts.
+//! Of two keys for one node, the one that was certified later counts.
 
 use copepod_access::node_keys::{self, NodeKey, NodeKeyStanding};
 use copepod_api::{
@@ -15,10 +15,6 @@ use copepod_proto::NODE_KEY_ENDED;
 use copepod_store::View;
 use serde_json::json;
 use tonic::{Status, metadata::MetadataValue};
-
-/// For agents of version 0.2.0, which print it. Later ones make a new key by themselves.
-const NEW_KEY: &str = "to join again, delete the directory identity in the agent's data directory, and restart the agent \
-                       with --token (`copepod token create`); its volumes stay";
 
 pub fn recorded(view: &View, node: &str) -> Option<CertifiedPublicKey> {
     NodeKey::recorded(view, node).map(|key| CertifiedPublicKey { hash: key.hash.into(), issued: key.issued })
@@ -56,7 +52,7 @@ pub fn check_not_ended(view: &View, request: &str) -> Result<(), Status> {
     if !has_ended(view, request) {
         return Ok(());
     }
-    let why = format!("this machine's key was revoked when its Node was deleted or replaced; {NEW_KEY}");
+    let why = "this machine's key was revoked when its Node was deleted or replaced";
     Err(marked_as_ended(Status::permission_denied(why)))
 }
 
@@ -64,11 +60,11 @@ pub fn standing(view: &View, node: &str, key: &CertifiedPublicKey) -> NodeKeySta
     NodeKey { hash: &key.hash, issued: key.issued }.standing(view, node)
 }
 
-/// Fails unless the key speaks for the node. At `AlreadyExists`, agents of every version stop their pods.
+/// Fails unless the key speaks for the node. At `AlreadyExists`, agents stop their pods.
 pub fn check(standing: NodeKeyStanding, node: &str) -> Result<(), Status> {
     let Some(why) = standing.refusal(node) else { return Ok(()) };
     Err(match standing {
-        NodeKeyStanding::Removed => marked_as_ended(Status::already_exists(format!("{why}; {NEW_KEY}"))),
+        NodeKeyStanding::Removed => marked_as_ended(Status::already_exists(why)),
         NodeKeyStanding::Replaced => Status::already_exists(why),
         NodeKeyStanding::Current | NodeKeyStanding::Successor => Status::unauthenticated(why),
     })

@@ -324,7 +324,7 @@ pub fn welcome(hub: &NodeHub, issuer: &dyn CredentialIssuer) -> Welcome {
     Welcome {
         heartbeat_milliseconds: hub.heartbeat().as_millis() as u32,
         servers: issuer.servers(),
-        accepts_patches: true,
+        accepts_patches: copepod_api::Gate::ImpliedCapabilities.is_needed(),
     }
 }
 

@@ -15,8 +15,7 @@ pub fn of(view: &View) -> Option<HistoryMark> {
 /// The revision after which a node is sent what has changed; zero if it is to get everything.
 pub fn resume_revision(hello: &Hello, time_of: impl Fn(Revision) -> Option<Timestamp>) -> Revision {
     let is_found = |mark: HistoryMark| time_of(Revision(mark.revision)).map(nanoseconds) == Some(mark.nanoseconds);
-    // Agents of earlier releases send no mark.
-    if hello.mark.is_none_or(is_found) { Revision(hello.revision) } else { Revision::ZERO }
+    if hello.mark.is_some_and(is_found) { Revision(hello.revision) } else { Revision::ZERO }
 }
 
 /// Exact until the year 2262. Later times wrap around, which keeps them apart as well.
@@ -35,6 +34,6 @@ mod tests {
         assert_eq!(resumes(Some(HistoryMark { revision: 9, nanoseconds: 5 })), 8);
         assert_eq!(resumes(Some(HistoryMark { revision: 9, nanoseconds: 4 })), 0, "the revision was used again");
         assert_eq!(resumes(Some(HistoryMark::default())), 0, "the agent was restarted");
-        assert_eq!(resumes(None), 8, "an agent of an earlier release");
+        assert_eq!(resumes(None), 0);
     }
 }

@@ -214,7 +214,7 @@ const PART_BYTES: usize = 2 * 1024;
 /// Each message costs time for each node, so those of a long delta grow to keep their number near this.
 const PARTS_MAX: usize = 160;
 
-/// No message is longer, because older agents end their session at gRPC's default limit of 4 MiB.
+/// No message is longer, so that it stays within gRPC's default limit of 4 MiB.
 const PART_BYTES_MAX: usize = 4_000_000;
 
 pub fn encode(delta: Delta) -> EncodedDelta {

@@ -55,6 +55,12 @@ pub fn absence_max(heartbeat: Duration) -> Duration {
     SILENCE_MAX.max(heartbeat * 4)
 }
 
+/// How long an agent that is refused for its version may take to try again. It asks the servers in turn, pauses up to
+/// 3 s or most of a heartbeat after each, and waits 5 s or more for each that is down.
+pub fn retry_max(heartbeat: Duration) -> Duration {
+    absence_max(heartbeat) + Duration::from_secs(30)
+}
+
 /// How long nodes have to reconnect after a change of leader.
 pub fn reconnect_max(heartbeat: Duration) -> Duration {
     heartbeat * 2 + RECONNECT_MAX

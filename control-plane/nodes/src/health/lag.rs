@@ -1,8 +1,7 @@
 //! Finds nodes that are connected and do not apply what they are sent.
 //!
 //! The leader tracks acknowledgements across sessions. So it also finds an agent that reconnects or restarts over and
-//! over, and one of an older version, which does not report that it is behind. A node that was sent nothing owes
-//! nothing.
+//! over. A node that was sent nothing owes nothing.
 
 use std::time::{Duration, Instant};
 

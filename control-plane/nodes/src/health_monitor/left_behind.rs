@@ -32,7 +32,7 @@ impl LeftBehind {
         }
         // Only once: a webhook that refuses the request must not keep the node Ready.
         self.0.remove(name);
-        // Agents of version 0.1.0 have no such period, and would never take this one back.
+        // A kubelet has no such period, and would never reset this one.
         let seconds = node.meta.annotations.get(OFFLINE_GRACE_ANNOTATION)?.parse::<u32>().ok()?;
         let patch = json!({"metadata": {"annotations": {OFFLINE_GRACE_ANNOTATION: GRACE_SECONDS.to_string()}}});
         (is_silent && seconds < GRACE_SECONDS).then(|| Request::merge::<Node>(user, "", name, patch))

@@ -143,7 +143,7 @@ mod tests {
         assert_eq!([read(2), read(5), read(11)], [[3000, 4000], [3000, 1], [0, 0]]);
         demand.add("n1", br#"{"d/web": {"n_active": 1}}"#, at(12));
         assert_eq!(read(12), [1, 1000], "a WebSocket keeps its pod");
-        demand.add("of-0.2.0", br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1}}"#, at(12));
+        demand.add("n3", br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1}}"#, at(12));
         let newer =
             br#"{"route:ingress/d/web": {"n_begun": 10, "n_failed": 1, "n_abandoned": 3, "by_duration": [4, 6]}}"#;
         demand.add("n2", newer, at(12));

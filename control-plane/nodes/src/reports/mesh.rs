@@ -18,7 +18,7 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
     let address = reported["status"]["addresses"][0]["address"].as_str().and_then(|text| text.parse().ok());
     let mut info = match reported["metadata"]["annotations"][MESH_ANNOTATION].as_str() {
         Some(text) => NodeMeshInfo::parse(text),
-        // An agent that went back to version 0.1.0 has no key any more.
+        // An agent that has left the mesh, for example for a CNI plugin, has no key any more.
         None if stored.is_some() => NodeMeshInfo::default(),
         None => return Ok(()),
     };

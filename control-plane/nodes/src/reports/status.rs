@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, CollectMap, DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
+    CollectMap, DeleteOptions, Key, Object, Patch, Request, RequestAction, User,
     json::{self, set_field},
     k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod},
     node::cloud_provider::{PROVIDED_NODE_IP, has_cloud_provider},
@@ -46,8 +46,8 @@ const REASONS_OF_AGENT: [&str; 2] = ["AssignmentsNotApplied", "NetworkRulesNotAp
 /// The leader's condition for a node that does not acknowledge updates. Nodes that never were behind do not have it.
 const CONDITION_BEHIND: &str = "AssignmentsNotApplied";
 
-/// The annotation of an agent that admits pods under pressure. It must not outlast a rollback to one that does not.
-const ADMITS_UNDER_PRESSURE: &str = "copepod.io/admits-under-pressure";
+/// Its reason while the agent is refused for its version. It ends like any lag, when an agent acknowledges an update.
+const AGENT_REFUSED: &str = "AgentVersionRefused";
 
 /// The requests for a pod's report; none if it says nothing new.
 pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<Request> {
@@ -56,7 +56,7 @@ pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<R
         return Vec::new();
     };
     // Also of a pod that is gone: those who watch it learn how it ended.
-    let status = pod_status_request(pod, user, report, view.level());
+    let status = pod_status_request(pod, user, report);
     let end = report.gone.then(|| {
         let options =
             DeleteOptions { grace_period_seconds: Some(0), uid: Some(report.uid.clone()), ..DeleteOptions::default() };
@@ -66,7 +66,7 @@ pub fn of_pod(view: &View, user: &User, node: &str, report: &PodStatus) -> Vec<R
 }
 
 /// The request that sets a pod's status to what its agent reports.
-fn pod_status_request(pod: &Object, user: &User, report: &PodStatus, level: ClusterLevel) -> Option<Request> {
+fn pod_status_request(pod: &Object, user: &User, report: &PodStatus) -> Option<Request> {
     let Ok(Value::Object(mut status)) = serde_json::from_slice::<Value>(&report.status) else {
         tracing::warn!(pod = %pod.key, "ignored a pod status that is not a JSON object");
         return None;
@@ -81,9 +81,7 @@ fn pod_status_request(pod: &Object, user: &User, report: &PodStatus, level: Clus
         return None;
     }
     keep_conditions(&current, &mut status, |kind| !is_condition_of_agent(kind));
-    // Below that level, a server that would never remove them may take over.
-    if level >= ClusterLevel::THREE
-        && !report.obstacle_conditions.is_empty()
+    if !report.obstacle_conditions.is_empty()
         && let Some(Value::Array(conditions)) = status.get_mut("conditions")
     {
         match serde_json::from_slice::<Vec<Value>>(&report.obstacle_conditions) {
@@ -191,12 +189,6 @@ fn requests(view: &View, user: &User, name: &str, reported_node: &Value, ready: 
     if had_cloud_provider && !has_cloud_provider {
         set_field(&mut annotations, [PROVIDED_NODE_IP], Value::Null);
     }
-    if reported_node.get("metadata").is_some()
-        && annotations.get(ADMITS_UNDER_PRESSURE).is_none()
-        && current.is_some_and(|node| node.meta.annotations.contains_key(ADMITS_UNDER_PRESSURE))
-    {
-        set_field(&mut annotations, [ADMITS_UNDER_PRESSURE], Value::Null);
-    }
     match current {
         None => {
             // The agent may set taints only when the node is created.
@@ -267,10 +259,9 @@ pub fn ready(view: &View, user: &User, name: &str, ready: Readiness, now: &str) 
 /// The request that says whether a node is behind; `None` if it says so already.
 pub fn lag(view: &View, user: &User, name: &str, lag: Lag, max: Duration, now: &str) -> Option<Request> {
     let node = view.object(&Key::new(NODES, "", name))?;
-    let mut conditions = conditions(node);
-    let was_behind = conditions.iter().any(|it| it["type"] == CONDITION_BEHIND && it["status"] == "True");
+    let was_behind = conditions(node).iter().any(|it| it["type"] == CONDITION_BEHIND && it["status"] == "True");
     let (status, reason, message) = match (lag, was_behind) {
-        (Lag::Behind, false) => {
+        (Lag::Behind, _) if !was_behind || is_refused(node) => {
             let seconds = max.as_secs();
             let message = format!(
                 "the agent is connected but has not applied the pods and network rules it was sent for {seconds}s, so \
@@ -281,6 +272,22 @@ pub fn lag(view: &View, user: &User, name: &str, lag: Lag, max: Duration, now: &
         (Lag::UpToDate, true) => ("False", "UpdatesAcknowledged", "the agent applies updates".to_owned()),
         _ => return None,
     };
+    Some(behind_request(node, user, [status, reason, &message], now))
+}
+
+/// The request that says why a node's agent is refused; `None` if it says so already.
+pub fn refused_agent(node: &Object, user: &User, why: &str, now: &str) -> Option<Request> {
+    let is_stored = conditions(node).iter().any(|it| it["reason"] == AGENT_REFUSED && it["message"] == why);
+    (!is_stored).then(|| behind_request(node, user, ["True", AGENT_REFUSED, why], now))
+}
+
+/// Whether the node's conditions say that its agent is refused for its version.
+pub fn is_refused(node: &Object) -> bool {
+    conditions(node).iter().any(|it| it["type"] == CONDITION_BEHIND && it["reason"] == AGENT_REFUSED)
+}
+
+fn behind_request(node: &Object, user: &User, [status, reason, message]: [&str; 3], now: &str) -> Request {
+    let mut conditions = conditions(node);
     conditions.retain(|condition| condition["type"] != CONDITION_BEHIND);
     conditions.push(json!({
         "type": CONDITION_BEHIND, "status": status, "reason": reason, "message": message,
@@ -289,7 +296,7 @@ pub fn lag(view: &View, user: &User, name: &str, lag: Lag, max: Duration, now: &
     // The agent reports the cause at about the same time, and that must not be overwritten.
     let patch =
         json!({"metadata": {"resourceVersion": node.revision.0.to_string()}, "status": {"conditions": conditions}});
-    Some(Request::of::<Node>(user, "", name, "status", RequestAction::Patch { patch: Patch::Merge(patch) }))
+    Request::of::<Node>(user, "", node.key.name(), "status", RequestAction::Patch { patch: Patch::Merge(patch) })
 }
 
 /// `others` are the node's other conditions.
@@ -418,21 +425,20 @@ mod tests {
     }
 
     #[test]
-    fn the_kind_of_a_failed_pull_is_stored_from_level_3_on_and_while_it_is_reported() {
+    fn the_kind_of_a_failed_pull_is_stored_while_it_is_reported() {
         let failed = json!([{"type": "image.copepod.io/a", "status": "False", "reason": "ImageNotFound"}]);
-        let conditions = |stored: &Value, reported: &str, level| {
+        let conditions = |stored: &Value, reported: &str| {
             let view = view(pod(json!({"conditions": stored})));
             let status = json!({"phase": "Pending", "conditions": []}).to_string().into();
             let report = PodStatus { status, obstacle_conditions: reported.to_owned().into(), ..PodStatus::default() };
             let pod = view.object(&Key::new(PODS, "d", "p")).unwrap();
-            match pod_status_request(pod, &User::system("node"), &report, level).unwrap().action {
+            match pod_status_request(pod, &User::system("node"), &report).unwrap().action {
                 RequestAction::Patch { patch: Patch::Merge(patch) } => patch["status"]["conditions"].clone(),
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(conditions(&Value::Null, &failed.to_string(), ClusterLevel::THREE), failed);
-        assert_eq!(conditions(&Value::Null, &failed.to_string(), ClusterLevel::TWO), json!([]));
-        assert_eq!(conditions(&failed, "", ClusterLevel::THREE), json!([]));
+        assert_eq!(conditions(&Value::Null, &failed.to_string()), failed);
+        assert_eq!(conditions(&failed, ""), json!([]));
     }
 
     #[test]
@@ -546,19 +552,25 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stops_admitting_under_pressure_when_its_agent_is_rolled_back() {
-        let node = json!({"metadata": {"annotations": {ADMITS_UNDER_PRESSURE: "v1"}}});
-        let op =
-            Op::Put { key: Key::new(NODES, "", "n1"), body: EncodedObject::encode(&node), expect: Precondition::Any };
-        let view = View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0;
-        let requests = |report: &Value| of_node(&view, &User::system("node"), "n1", report);
-        assert!(requests(&node).is_empty() && requests(&json!({})).is_empty());
-
-        let requests = requests(&json!({"metadata": {}}));
-        let [Request { action: RequestAction::Patch { patch: Patch::Merge(patch) }, .. }] = &requests[..] else {
-            panic!("{requests:?}")
+    fn a_refusal_is_written_once_and_ends_with_the_next_verdict_about_lag() {
+        let (user, key) = (User::system("test"), Key::new(NODES, "", "n1"));
+        let view_with = |conditions: Value| {
+            let body =
+                EncodedObject::encode(&json!({"metadata": {"name": "n1"}, "status": {"conditions": conditions}}));
+            let op = Op::Put { key: key.clone(), body, expect: Precondition::Any };
+            View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0
         };
-        assert_eq!(patch["metadata"]["annotations"], json!({ADMITS_UNDER_PRESSURE: null}));
+        let refuse = |view: &View| refused_agent(view.object(&key).unwrap(), &user, "install 0.6.0", "now");
+
+        let view = view_with(written_conditions(refuse(&view_with(json!([])))));
+        assert!(is_refused(view.object(&key).unwrap()) && refuse(&view).is_none());
+
+        for (verdict, reason) in [(Lag::UpToDate, "UpdatesAcknowledged"), (Lag::Behind, "UpdatesNotAcknowledged")] {
+            assert_eq!(
+                written_conditions(lag(&view, &user, "n1", verdict, Duration::ZERO, "now"))[0]["reason"],
+                reason
+            );
+        }
     }
 
     fn written_conditions(request: Option<Request>) -> Value {

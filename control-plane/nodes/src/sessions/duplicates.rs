@@ -32,8 +32,7 @@ pub async fn admit(hub: &NodeHub, node: &str, instance: &str) -> Result<(), Stat
     }
     let (heard, deadline) = (holder.heard(), Instant::now() + WAIT_MAX);
     while hub.is_current(&holder) && hub.remaining_grace(node).is_some_and(|grace| !grace.is_zero()) {
-        // Agents of version 0.1.0 name no instance, so the newcomer may be the same agent after its upgrade.
-        if holder.heard() != heard && !holder.instance().is_empty() {
+        if holder.heard() != heard {
             sleep(CONFIRM).await;
             if !hub.is_current(&holder) {
                 return Err(Status::unavailable(format!("the previous session of node {node} has just ended")));
@@ -84,9 +83,7 @@ mod tests {
         };
         let (delayed, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), last_words);
         assert_eq!(delayed.unwrap_err().code(), Code::Unavailable);
-        let holder = open("");
-        let (delayed, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), beat(&holder));
-        assert_eq!(delayed.unwrap_err().code(), Code::Unavailable);
+        let holder = open("a");
         let (admitted, ()) = tokio::join!(biased; admit(&hub, "n1", "b"), async { hub.close(&holder, true) });
         admitted.unwrap();
         open("b moved");

@@ -51,6 +51,8 @@ pub struct NodeHub {
     seen: DashMap<Arc<str>, Instant>,
     /// Until when nodes count as alive whose agents restart for an upgrade.
     excused: DashMap<Arc<str>, Instant>,
+    /// Until when nodes count as alive whose agents are refused for their version.
+    refused: DashMap<Arc<str>, Instant>,
     /// Outlasts the sessions of a node.
     acknowledgements: DashMap<Arc<str>, Acknowledgements>,
     pub(crate) tunnels: PendingTunnels,
@@ -132,6 +134,7 @@ impl NodeHub {
             sessions: DashMap::new(),
             seen: DashMap::new(),
             excused: DashMap::new(),
+            refused: DashMap::new(),
             acknowledgements: DashMap::new(),
             tunnels: PendingTunnels::default(),
             news: NodeEventQueue::default(),
@@ -151,6 +154,8 @@ impl NodeHub {
 
     /// Begins a session. An older one of the same node is woken, finds that it is not current, and ends.
     pub(crate) fn open(&self, node: &str, outbox: mpsc::Sender<QueuedMessages>) -> Arc<HubSession> {
+        self.refused.remove(node);
+
         let name: Arc<str> = node.into();
         let mut older = None;
         let place = self.sessions.entry(name.clone());
@@ -212,6 +217,7 @@ impl NodeHub {
         // Each leader finds out anew which nodes are alive, and so does this server if it leads again.
         self.seen.clear();
         self.excused.clear();
+        self.refused.clear();
         self.acknowledgements.clear();
         self.news.forget();
         self.programmed_revision.send_replace(Revision::ZERO);
@@ -266,10 +272,19 @@ impl NodeHub {
         }
     }
 
+    /// Lets a node whose agent is refused for its version count as alive until its next attempt.
+    pub(crate) fn note_refused(&self, node: &str) {
+        self.refused.insert(node.into(), Instant::now() + heartbeats::retry_max(self.heartbeat()));
+        // Acknowledgements of the previous agent would clear the node's condition.
+        self.forget_lag(node);
+    }
+
     /// How much longer a node may be silent; zero if it counts as dead. `None` if it was never heard.
     pub(crate) fn remaining_grace(&self, node: &str) -> Option<Duration> {
-        let excused = self.excused.get(node).map(|until| until.saturating_duration_since(Instant::now()));
-        self.usual_grace(node).max(excused)
+        let remaining = |deadlines: &DashMap<Arc<str>, Instant>| {
+            deadlines.get(node).map(|until| until.saturating_duration_since(Instant::now()))
+        };
+        self.usual_grace(node).max(remaining(&self.excused)).max(remaining(&self.refused))
     }
 
     fn usual_grace(&self, node: &str) -> Option<Duration> {
@@ -291,6 +306,7 @@ impl NodeHub {
 
     pub(crate) fn forget(&self, node: &str) {
         self.seen.remove(node);
+        self.refused.remove(node);
         self.forget_lag(node);
     }
 
@@ -387,7 +403,6 @@ impl NodeHub {
 }
 
 impl HubSession {
-    /// Empty for agents of version 0.1.0.
     pub(crate) fn instance(&self) -> &str {
         self.instance.get().map_or("", String::as_str)
     }
@@ -401,7 +416,7 @@ impl HubSession {
         self.heard.load(Ordering::Relaxed)
     }
 
-    /// Takes the time in a heartbeat. Agents that do not send theirs leave it at zero.
+    /// Takes the time in a heartbeat, which is zero if it was left out.
     pub(crate) fn note_clock(&self, unix_milliseconds: i64, now: Timestamp) {
         if unix_milliseconds != 0 {
             self.clock_ahead.store(unix_milliseconds.saturating_sub(now.as_millisecond()), Ordering::Relaxed);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Key, Object, Status, StatusResult, Timestamp,
+    Key, Object, Status, StatusResult, Timestamp,
     reboots::{RebootAbility, RebootCommand, RebootOrder, RebootPlan, RebootRequest, RollingReboot},
     resource::NODES,
 };
@@ -111,7 +111,6 @@ impl ClusterUpgrades {
         request: &RebootRequest,
         mut survey: RebootSurvey,
     ) -> StatusResult<Vec<String>> {
-        view.level().require(ClusterLevel::FOUR, "`copepod reboot`").map_err(refusal)?;
         require_idle(&StoredUpgrade::read(view).state)?;
         require_no_reboot(view)?;
         if request.id.is_empty() || request.timeout_seconds == 0 {
