@@ -66,7 +66,6 @@ pub async fn run_and_notify(
     persist_last_quorum(&last_quorum);
     let keys = encryption::unlock(&config.member)?;
     let mut identity = server_identity::load_or_create_identity(&config.member, &keys).await?;
-    encryption::check_level(&keys, identity.level)?;
     let network = stored_network(&config, &keys)?;
     check_network(&network, &config.member.network)?;
     let names =

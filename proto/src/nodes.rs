@@ -139,7 +139,7 @@ pub struct Hello {
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     /// That of the last delta applied, or an empty one if it is not known. Unless the server's history has this mark, the node gets
-    /// everything. Absent from agents of version 0.2.0 and before.
+    /// everything.
     #[prost(message, optional, tag = "3")]
     pub mark: ::core::option::Option<HistoryMark>,
 }
@@ -170,7 +170,7 @@ pub struct Heartbeat {
     /// In place of `pods`: a byte patch of those of the session's previous heartbeat. Sent only if the Welcome accepts it.
     #[prost(bytes = "bytes", optional, tag = "6")]
     pub pods_patch: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The sender's time of day. Zero from version 0.2.0 and earlier.
+    /// The sender's time of day.
     #[prost(int64, tag = "40")]
     pub unix_milliseconds: i64,
 }
@@ -192,7 +192,7 @@ pub struct PodUsage {
     /// Since the container started.
     #[prost(uint64, tag = "4")]
     pub cpu_nanoseconds: u64,
-    /// The part of memory_bytes that eviction does not count, which is mostly page cache. Agents before 0.5.0 omit it.
+    /// The part of memory_bytes that eviction does not count, which is mostly page cache.
     #[prost(uint64, tag = "5")]
     pub cache_bytes: u64,
 }
@@ -226,8 +226,7 @@ pub struct PodStatus {
     /// The pod was asked to leave and nothing of it is left on the node: the object may go.
     #[prost(bool, tag = "5")]
     pub gone: bool,
-    /// JSON of a list of conditions with the kinds of failed pulls and volumes; empty if there are none. They are not in
-    /// `status`, because a server of version 0.2.0 would keep them for ever.
+    /// JSON of a list of conditions with the kinds of failed pulls and volumes; empty if there are none.
     #[prost(bytes = "bytes", tag = "6")]
     pub obstacle_conditions: ::prost::bytes::Bytes,
 }
@@ -278,7 +277,7 @@ pub struct Welcome {
     /// host:port of every server, to try in turn.
     #[prost(string, repeated, tag = "2")]
     pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether heartbeats may have `pods_patch`. False from version 0.3.0 and earlier.
+    /// Whether heartbeats may have `pods_patch`. Only agents of 0.5.0 read it.
     #[prost(bool, tag = "3")]
     pub accepts_patches: bool,
 }

@@ -59,7 +59,7 @@ pub struct RejoinReply {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StateHashesRequest {
-    /// A digest of each of the caller's own checkpoints, by index. Version 0.3.0 ignores it.
+    /// A digest of each of the caller's own checkpoints, by index.
     #[prost(map = "uint64, fixed32", tag = "1")]
     pub digests: ::std::collections::HashMap<u64, u32>,
 }
@@ -97,14 +97,13 @@ pub struct Member {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftMessage {
-    /// One or more eraftpb.Message, encoded. Field 100 of each has the sender's CLUSTER_ID.GENERATION, from version 0.3.0 on.
+    /// One or more eraftpb.Message, encoded. Field 100 of each has the sender's CLUSTER_ID.GENERATION.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// In place of `messages`: a byte patch of the stream's last batch that was a single message of at most 128 bytes. Sent only
-    /// after a response with the metadata `copepod-accepts-patches`.
+    /// In place of `messages`: a byte patch of the stream's last batch that was a single message of at most 128 bytes.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub patch: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The sender's time of day. Zero from version 0.2.0 and earlier, and with most patches.
+    /// The sender's time of day. Zero with most patches.
     #[prost(int64, tag = "40")]
     pub unix_milliseconds: i64,
 }
@@ -278,7 +277,7 @@ pub mod peers_client {
             self.inner.unary(req, path, codec).await
         }
         /// Raft messages, in order, one stream a peer. The response is a stream only so that its metadata arrives at once. It has
-        /// exactly one message, at the end, as version 0.3.0 expects.
+        /// exactly one message, at the end.
         pub async fn raft(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RaftMessage>,
@@ -365,7 +364,7 @@ pub mod peers_server {
             + std::marker::Send
             + 'static;
         /// Raft messages, in order, one stream a peer. The response is a stream only so that its metadata arrives at once. It has
-        /// exactly one message, at the end, as version 0.3.0 expects.
+        /// exactly one message, at the end.
         async fn raft(
             &self,
             request: tonic::Request<tonic::Streaming<super::RaftMessage>>,

@@ -1,4 +1,4 @@
-//! Encryption at rest on this server: unlocks its keys, turns encryption on at cluster level 2, and removes a former
+//! Encryption at rest on this server: unlocks its keys, turns encryption on, and removes a former
 //! data key once the replica and the history have rewritten their files.
 
 use std::{
@@ -22,7 +22,6 @@ use crate::{
     MemberSettings, MembershipError,
     error::KEY_FILE_CURE,
     key_directory::{KeyDirectory, UPGRADE_BACKUP},
-    key_source::EncryptionKeySource,
     rejoin::SET_ASIDE,
 };
 
@@ -62,14 +61,6 @@ pub fn unlock(config: &MemberSettings) -> Result<KeyDirectory, MembershipError> 
     Ok(keys)
 }
 
-/// Refuses a key that would protect nothing, because the previous version has to be able to read the files.
-pub fn check_level(keys: &KeyDirectory, level: ClusterLevel) -> Result<(), MembershipError> {
-    match keys.data_keys.current().is_some() || keys.source() == EncryptionKeySource::None {
-        true => Ok(()),
-        false => level.require(ClusterLevel::TWO, "--encryption-key").map_err(MembershipError::Encryption),
-    }
-}
-
 fn keys_in_use(raft: &Path) -> io::Result<BTreeSet<u64>> {
     if raft.exists() { copepod_replica::keys_in_use(&ReplicaDirectory::open(raft)?) } else { Ok(BTreeSet::new()) }
 }
@@ -88,7 +79,9 @@ impl ServerEncryption {
             let mut settled = DataKey::NONE;
             loop {
                 let current = self.keys.data_keys.current_id();
-                if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::TWO {
+                // Files without a key stay as they are until the conversion, so that their release can still open them.
+                if current != settled || current == DataKey::NONE && self.replica.view().level() >= ClusterLevel::OLDEST
+                {
                     let this = self.clone();
                     match task::blocking("data key update", move || this.settle()).await {
                         Ok(Ok(true)) => settled = current,

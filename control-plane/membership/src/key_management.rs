@@ -12,7 +12,7 @@ use axum::{
     routing::{get, post},
 };
 use copepod_api::{
-    ClusterLevel, NodeReadiness, Status, StatusResult, Timestamp, encryption_status::EncryptionStatus, resource::NODES,
+    NodeReadiness, Status, StatusResult, Timestamp, encryption_status::EncryptionStatus, resource::NODES,
 };
 use copepod_apiserver::Forwarder;
 use copepod_base::task;
@@ -100,10 +100,7 @@ async fn encryption_status(State(keys): Context) -> Response {
 }
 
 async fn rotate_data_keys(State(keys): Context) -> Response {
-    respond(match keys.require_level("encryption at rest") {
-        Ok(()) => Ok(encryption_of(keys.order_all(KeyOrder::RotateDataKey).await)),
-        Err(status) => Err(status),
-    })
+    respond(Ok(encryption_of(keys.order_all(KeyOrder::RotateDataKey).await)))
 }
 
 async fn authority_status(State(keys): Context) -> Response {
@@ -126,12 +123,7 @@ fn encryption_of(reports: KeyReports) -> serde_json::Value {
 }
 
 impl KeyManagement {
-    fn require_level(&self, what: &str) -> StatusResult<()> {
-        self.encryption.replica.view().level().require(ClusterLevel::TWO, what).map_err(conflict)
-    }
-
     async fn rotate_authority(self: &Arc<Self>, goal: RotationGoal) -> StatusResult<AuthorityStatus> {
-        self.require_level("a CA rotation")?;
         // A server that is cut off may not know all members.
         let is_current = tokio::time::timeout(ANSWER_MAX, self.encryption.replica.linearizable_view()).await.is_ok();
         if !is_current {
@@ -218,7 +210,7 @@ impl KeyManagement {
         }
         for (member, answer) in others.iter().zip(futures::future::join_all(asked).await) {
             let report = answer.ok().flatten().filter(|(name, _)| *name == member.name).map(|(_, report)| report);
-            let silent = || Err("it is unreachable, or runs an older version".to_owned());
+            let silent = || Err("it is unreachable".to_owned());
             reports.insert(member.name.clone(), report.unwrap_or_else(silent));
         }
         reports

@@ -8,15 +8,12 @@ mod patches;
 use std::{
     collections::BTreeMap,
     io::{self, Read},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
-use copepod_api::{Backoff, Timestamp, User};
+use copepod_api::{Backoff, Gate, Timestamp, User};
 use copepod_base::task;
 use copepod_binaries::from_this_build;
 use copepod_proto::{
@@ -129,8 +126,7 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
     let mut pause = RECONNECT.first;
     while let Some(first) = messages.recv().await {
         let (outbox, outbound) = mpsc::channel::<RaftMessage>(16);
-        let accepts_patches = AtomicBool::new(false);
-        let call = call_raft(links.channel(&to.address), outbound, &accepts_patches);
+        let call = call_raft(links.channel(&to.address), outbound);
         tokio::pin!(call);
 
         let mut encoder = BatchEncoder::default();
@@ -148,8 +144,7 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
                 }
                 permit = outbox.reserve(), if next.is_some() => match (permit, next.take()) {
                     (Ok(permit), Some(messages)) => {
-                        let may_patch = accepts_patches.load(Ordering::Relaxed);
-                        permit.send(encoder.encode(messages, Timestamp::now().as_millisecond(), may_patch));
+                        permit.send(encoder.encode(messages, Timestamp::now().as_millisecond()));
                     }
                     _ => break,
                 },
@@ -165,15 +160,9 @@ async fn stream_to(links: PeerConnections, to: RaftMember, mut messages: mpsc::R
     }
 }
 
-/// Runs one stream until it ends. Servers up to version 0.3.0 respond only then, and never accept patches.
-async fn call_raft(
-    channel: Channel,
-    outbound: mpsc::Receiver<RaftMessage>,
-    accepts_patches: &AtomicBool,
-) -> Result<(), Status> {
+/// Runs one stream until it ends.
+async fn call_raft(channel: Channel, outbound: mpsc::Receiver<RaftMessage>) -> Result<(), Status> {
     let response = client(channel).raft(from_this_build(ReceiverStream::new(outbound))).await?;
-    accepts_patches.store(response.metadata().contains_key(ACCEPTS_PATCHES), Ordering::Relaxed);
-
     response.into_inner().message().await?;
     Ok(())
 }
@@ -253,7 +242,9 @@ impl Peers for PeerService {
         let receiving = receive_batches(request.into_inner(), sender, self.replica.clone(), self.clocks.clone());
 
         let mut response = Response::new(stream::once(receiving).boxed());
-        response.metadata_mut().insert(ACCEPTS_PATCHES, MetadataValue::from_static("true"));
+        if Gate::ImpliedCapabilities.is_needed() {
+            response.metadata_mut().insert(ACCEPTS_PATCHES, MetadataValue::from_static("true"));
+        }
         Ok(response)
     }
 

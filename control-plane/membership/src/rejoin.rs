@@ -48,7 +48,7 @@ pub async fn rejoin(
     }
     let last_resort = last_resort(config, keys);
     if servers.is_empty() {
-        // Earlier releases did not record the members.
+        // A stored `server.json` may lack the members.
         let others = if identity.contacts.is_empty() {
             " If the cluster has other servers, name one with --join HOST:PORT, and this one rejoins."
         } else {
@@ -168,14 +168,7 @@ async fn ask(server: &str, peers: &PeerConnections, request: RejoinRequest) -> R
         Ok(Err(status)) => status,
         Err(_) => Status::unavailable("no response"),
     };
-    let message = match status.code() {
-        Code::Unimplemented | Code::PermissionDenied => format!(
-            "{server} refused: {}. A server of version 0.2.0 always does; then move this server's data directory away and \
-             join it with a token",
-            status.message()
-        ),
-        _ => format!("{server}: {}", status.message()),
-    };
+    let message = format!("{server}: {}", status.message());
     Err(Status::with_metadata(status.code(), message, status.metadata().clone()))
 }
 

@@ -269,8 +269,9 @@ impl ServerIdentity {
 
 fn keep(file: &Path, place: &ServerIdentity) -> Result<(), MembershipError> {
     let mut value = serde_json::to_value(place).map_err(|error| MembershipError::Identity(error.to_string()))?;
-    if let Some(contacts) =
-        json::find_mut(&mut value, "contacts").and_then(Value::as_array_mut).filter(|_| place.level > ClusterLevel::ONE)
+    if let Some(contacts) = json::find_mut(&mut value, "contacts")
+        .and_then(Value::as_array_mut)
+        .filter(|_| place.level > ClusterLevel::default())
     {
         // Version 0.1.0 knows no levels. It refuses to start on a contact that is a text, and prints that text.
         let (level, version) = (place.level, &running_build().version);

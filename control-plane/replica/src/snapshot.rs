@@ -51,7 +51,7 @@ pub struct SnapshotState {
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
     pub membership: RaftMembership,
-    /// After a recovery or restore, the generation follows the id. Earlier releases take both for the id.
+    /// After a recovery or restore, the generation follows the id.
     pub cluster_id: String,
 }
 

@@ -1,9 +1,8 @@
 //! Relays an administrator's connection to another server, so that a client needs only one address.
 //!
-//! Servers before 0.5.0 require an administrator's client certificate, and a forwarded request would lose that. So this
-//! server only copies bytes, and the client runs TLS with the other server through them. That server authenticates and
-//! audits the caller itself, and may be of any version. The target is a member's name, never an address. No server
-//! requests a relay, so there are no loops.
+//! A forwarded request would lose the caller's client certificate. So this server only copies bytes, and the client runs
+//! TLS with the other server through them. That server authenticates and audits the caller itself. The target is a
+//! member's name, never an address. No server requests a relay, so there are no loops.
 
 use std::{io, time::Duration};
 

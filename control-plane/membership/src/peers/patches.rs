@@ -23,12 +23,12 @@ pub(super) struct BatchEncoder {
 }
 
 impl BatchEncoder {
-    /// Encodes the next batch. `may_patch` says whether the receiver has announced that it accepts patches.
-    pub fn encode(&mut self, messages: Vec<Bytes>, unix_milliseconds: i64, may_patch: bool) -> RaftMessage {
+    /// Encodes the next batch.
+    pub fn encode(&mut self, messages: Vec<Bytes>, unix_milliseconds: i64) -> RaftMessage {
         let mut batch = RaftMessage { messages, ..RaftMessage::default() };
         if let Some(message) = next_base(&batch.messages) {
             let base = std::mem::replace(&mut self.base, message.clone());
-            if may_patch && let Some(patch) = byte_patch::diff(&base, message) {
+            if let Some(patch) = byte_patch::diff(&base, message) {
                 batch = RaftMessage { patch: Some(patch.into()), ..RaftMessage::default() };
             }
         }
@@ -82,25 +82,25 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_patched_once_accepted_and_every_batch_arrives_unchanged() {
+    fn heartbeats_are_patched_and_every_batch_arrives_unchanged() {
         let append = Bytes::from(vec![7; BASE_BYTES_MAX + 1]);
         let steps = [
-            (vec![heartbeat(1)], false, false),
-            (vec![heartbeat(2)], false, false),
-            (vec![heartbeat(2)], true, true),
-            (vec![heartbeat(3)], true, true),
-            (vec![append.clone()], true, false),
-            (vec![append], true, false),
-            (vec![heartbeat(4), heartbeat(5)], true, false),
-            (vec![heartbeat(3)], true, true),
-            (vec![heartbeat(10)], true, false),
-            (vec![heartbeat(11)], true, true),
+            (vec![heartbeat(1)], false),
+            (vec![heartbeat(2)], true),
+            (vec![heartbeat(2)], true),
+            (vec![heartbeat(3)], true),
+            (vec![append.clone()], false),
+            (vec![append], false),
+            (vec![heartbeat(4), heartbeat(5)], false),
+            (vec![heartbeat(3)], true),
+            (vec![heartbeat(10)], false),
+            (vec![heartbeat(11)], true),
         ];
 
         let mut encoder = BatchEncoder::default();
         let mut decoder = BatchDecoder::default();
-        for (messages, may_patch, is_patched) in steps {
-            let sent = encoder.encode(messages.clone(), 1, may_patch).encode_to_vec();
+        for (messages, is_patched) in steps {
+            let sent = encoder.encode(messages.clone(), 1).encode_to_vec();
             assert_eq!(sent.len() <= 4, is_patched, "{messages:?}");
             assert_eq!(decoder.decode(RaftMessage::decode(sent.as_slice()).unwrap()), Ok(messages));
         }
@@ -110,7 +110,7 @@ mod tests {
     fn the_clock_is_sent_periodically_and_after_a_step_back() {
         let mut encoder = BatchEncoder::default();
         let clocks = [9000, 9400, 9500, 9600, 2000];
-        let sent = clocks.map(|now| encoder.encode(vec![heartbeat(1)], now, true).unix_milliseconds);
+        let sent = clocks.map(|now| encoder.encode(vec![heartbeat(1)], now).unix_milliseconds);
         assert_eq!(sent, [9000, 0, 9500, 0, 2000]);
     }
 

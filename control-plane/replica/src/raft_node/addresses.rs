@@ -23,7 +23,7 @@ use crate::{
     membership::{conf_change, read_member, write_member},
 };
 
-/// The receiver in a message that carries an announcement. No member has this id, so older versions drop the message.
+/// The receiver in a message that carries an announcement. No member has this id.
 pub const ANYBODY: u64 = 0;
 
 /// The interval of announcements, and the time that a member has to answer at its former address: half a second.

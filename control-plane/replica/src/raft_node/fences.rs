@@ -21,7 +21,7 @@ use crate::{MembershipChangeError, ProposeError, RaftHalt, RaftMember, RaftRole,
 /// The least interval between two log lines about dropped messages: a minute.
 const WARNING_TICKS: u64 = 1200;
 
-/// A field that is appended to Raft's own. Earlier releases skip it.
+/// A field that is appended to Raft's own.
 #[derive(Clone, PartialEq, prost::Message)]
 struct GenerationField {
     #[prost(string, tag = "100")]
@@ -58,7 +58,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
         let decoded = Message::decode(bytes.clone());
         let message = decoded.inspect_err(|error| tracing::warn!(%error, "dropped a malformed Raft message")).ok()?;
         let theirs = GenerationField::decode(bytes).ok().and_then(|field| field.generation.parse().ok());
-        // Earlier releases name no generation.
+        // A server that joins has no generation until it has the state.
         let Some((theirs, own)): Option<(ClusterGeneration, _)> = theirs.zip(self.fence.own.as_ref()) else {
             return Some(message);
         };
@@ -267,8 +267,8 @@ mod tests {
         let foreign = GenerationFence::of("other.0".parse().unwrap()).encode(&heartbeat);
         machines.at("a2").take(RaftInput::Messages(vec![foreign]));
         assert!(machines.at("a2").raw.raft.term < 99);
-        let of_earlier_release = heartbeat.encode_to_vec().into();
-        machines.at("a2").take(RaftInput::Messages(vec![of_earlier_release]));
+        let of_joining_server = heartbeat.encode_to_vec().into();
+        machines.at("a2").take(RaftInput::Messages(vec![of_joining_server]));
         assert_eq!(machines.at("a2").raw.raft.term, 99);
     }
 }

@@ -78,24 +78,15 @@ impl<D: ReplicaDisk> RaftNode<D> {
     }
 
     /// Tells the sender if it was removed from the cluster while it was offline; otherwise it would request votes for
-    /// ever. This also stops a server of an earlier release that a recovery has left behind.
+    /// ever.
     pub(super) fn reject_former_member(&mut self, message: &Message) {
         let Some(sender) = Self::sender_of(message).filter(|_| self.was_removed(message.from)) else { return };
         let is_replaced = self.membership.named(&sender.name).is_some_and(|member| member.address == sender.address);
-        // An earlier release would not understand that it was replaced, so both are sent.
-        let contexts = is_replaced.then_some(REPLACED_CONTEXT).into_iter().chain([REMOVED_CONTEXT]);
-        let notices = contexts.map(|context| {
-            let mut notice = Message {
-                from: self.id,
-                to: message.from,
-                reject: true,
-                context: context.to_vec(),
-                ..Message::default()
-            };
-            notice.set_msg_type(MessageType::MsgRequestPreVoteResponse);
-            self.fence.encode(&notice)
-        });
-        self.effects.send(&sender, notices.collect());
+        let context = if is_replaced { REPLACED_CONTEXT } else { REMOVED_CONTEXT };
+        let mut notice =
+            Message { from: self.id, to: message.from, reject: true, context: context.to_vec(), ..Message::default() };
+        notice.set_msg_type(MessageType::MsgRequestPreVoteResponse);
+        self.effects.send(&sender, vec![self.fence.encode(&notice)]);
     }
 
     /// Handles the message that this server was removed. Returns whether it is one. The log stays as it is; the

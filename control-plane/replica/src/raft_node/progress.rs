@@ -39,8 +39,6 @@ pub struct ProgressMeter {
     leadership: Option<Leadership>,
     /// The leader says that this server was current at that moment. It counts once this index is applied.
     told: Option<(Duration, u64)>,
-    /// The highest commit index in any message of a leader.
-    leader_commit: u64,
 }
 
 impl ProgressMeter {
@@ -93,14 +91,13 @@ pub struct HeardMessage {
     from: u64,
     kind: MessageType,
     term: u64,
-    commit: u64,
     vitals: Option<Vitals>,
 }
 
 impl HeardMessage {
     pub fn of(message: &Message) -> HeardMessage {
-        let Message { from, term, commit, vitals, .. } = *message;
-        HeardMessage { from, kind: message.get_msg_type(), term, commit, vitals }
+        let Message { from, term, vitals, .. } = *message;
+        HeardMessage { from, kind: message.get_msg_type(), term, vitals }
     }
 }
 
@@ -208,12 +205,7 @@ impl<D: ReplicaDisk> RaftNode<D> {
 
     fn note_leader(&mut self, heard: &HeardMessage) {
         let log = &self.raw.raft.raft_log;
-        self.meter.leader_commit = self.meter.leader_commit.max(heard.commit);
-        let age = match heard.vitals {
-            Some(vitals) => vitals.age_millis.map(Duration::from_millis),
-            // A leader of version 0.2.0 or earlier measures nothing.
-            None => (log.committed >= self.meter.leader_commit).then_some(Duration::ZERO),
-        };
+        let age = heard.vitals.and_then(|vitals| vitals.age_millis).map(Duration::from_millis);
         if let Some(at) = age.and_then(|age| self.meter.now.checked_sub(age)) {
             self.meter.told = Some((at, log.committed.min(log.persisted)));
         }

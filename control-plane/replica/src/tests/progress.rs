@@ -202,22 +202,6 @@ fn a_leader_that_commits_nothing_is_not_ready() {
     assert_eq!((cluster.leader(), cluster.is_ready(1)), (Some(1), false));
 }
 
-#[test]
-fn servers_are_ready_beside_those_of_a_version_that_measures_nothing() {
-    for older in [1, 2] {
-        let mut cluster = TimedCluster::of(3, 0);
-        cluster.filter = Box::new(move |message| {
-            message.vitals.take_if(|_| message.from == older);
-            true
-        });
-        cluster.run(20 * SECOND);
-        assert_eq!(ALL.map(|id| cluster.is_ready(id)), [true; 3]);
-        cluster.dead.extend([1, 2]);
-        cluster.run(7 * SECOND);
-        assert!(!cluster.is_ready(3));
-    }
-}
-
 #[tokio::test]
 #[expect(clippy::await_holding_lock, reason = "the lock is the disk that hangs")]
 async fn a_server_whose_disk_hangs_is_not_ready_and_leads_only_if_it_is_alone() {

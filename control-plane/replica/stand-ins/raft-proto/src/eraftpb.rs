@@ -115,7 +115,7 @@ pub struct Message {
     pub vitals: Option<Vitals>,
 }
 
-/// Copepod's addition to a message. Raft ignores it, and so do servers of version 0.2.0 and earlier.
+/// Copepod's addition to a message. Raft ignores it.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct Vitals {
     /// How long the sender's next sync may take.
