@@ -11,8 +11,7 @@ from qualification.stories.report import NOT_EXERCISED
 SEEDS = 200
 STORIES = 100
 
-# The tests named after a version compile that older release first, so they belong to `long-tests`.
-UPGRADE_TESTS = "test(cluster::operations::upgrades::) & not test(version_0_)"
+UPGRADE_TESTS = "test(cluster::operations::upgrades::)"
 
 
 def run_tests(context: Context, selection: str, **variables: str) -> Result:

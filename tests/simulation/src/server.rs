@@ -26,7 +26,7 @@ use prost::Message as _;
 
 use crate::{Mutation, disk::SimDisk, random::SimRng};
 
-/// Stands for a format of level 2, as the real log has only one. It is the name in a check that always holds.
+/// Stands for a format of the newest level, as the real log has only one. It is the name in a check that always holds.
 pub const NEW_FORMAT: &str = "format-of-level-2";
 
 /// The result of a request.
@@ -112,7 +112,7 @@ impl SimServer {
             machine,
             queue,
             replica,
-            newest_level: ClusterLevel::ONE,
+            newest_level: ClusterLevel::OLDEST,
             outbox,
             ahead: None,
             in_flight: Rc::default(),
@@ -286,7 +286,7 @@ impl SimServer {
             }
         };
         let level = if self.mutation == Some(Mutation::IgnoreLevel) { self.newest_level } else { view.level() };
-        if level >= ClusterLevel::TWO {
+        if level >= ClusterLevel::NEWEST {
             let key = Key::new(CONFIG_MAPS, "default", NEW_FORMAT);
             decided.txn.ops.insert(0, Op::Check { key, expect: Precondition::Absent });
         }

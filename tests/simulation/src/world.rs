@@ -104,7 +104,7 @@ struct Host {
     refuses: bool,
     /// The newest level of the installed binary.
     newest_level: ClusterLevel,
-    /// Whether it was sent an entry in the format of level 2.
+    /// Whether it was sent an entry in the format of the newest level.
     has_new_format: bool,
 }
 
@@ -302,7 +302,7 @@ impl SimWorld {
                 first: None,
                 refuses: false,
                 // The real cluster refuses an old server that joins too late.
-                newest_level: if self.version > 0 { ClusterLevel::TWO } else { ClusterLevel::ONE },
+                newest_level: if self.version > 0 { ClusterLevel::NEWEST } else { ClusterLevel::OLDEST },
                 has_new_format: false,
             },
         );

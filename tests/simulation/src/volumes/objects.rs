@@ -92,10 +92,10 @@ pub fn schedule_key() -> Key {
 }
 
 /// Returns a cluster whose volumes are on the first node.
-pub fn initial_objects(n_volumes: usize, level: ClusterLevel) -> Vec<(Key, Value)> {
+pub fn initial_objects(n_volumes: usize) -> Vec<(Key, Value)> {
     let level_key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
     let mut objects = vec![
-        (level_key, json!({"data": {"level": level.to_string()}})),
+        (level_key, json!({"data": {"level": ClusterLevel::OLDEST.to_string()}})),
         (Key::new(NAMESPACES, "", NAMESPACE), json!({})),
         (schedule_key(), json!({"spec": {"volumes": "all"}})),
     ];

@@ -12,7 +12,6 @@ mod users;
 use std::{collections::BTreeMap, fmt, mem};
 
 use copepod_api::{
-    ClusterLevel,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     volume_copies::CopyMarker,
     volume_operations::{OperationPhase, VOLUME_OPERATIONS},
@@ -124,17 +123,10 @@ impl VolumeWorld {
     pub fn new(seed: u64, mutation: Option<VolumeMutation>, traces: bool) -> VolumeWorld {
         let mut dice = SimRng::of(seed, 0);
         let n_volumes = if dice.chance(500) { 2 } else { 1 };
-        let level = if dice.chance(200) { ClusterLevel::FOUR } else { ClusterLevel::FIVE };
-        VolumeWorld::with(dice, n_volumes, level, mutation, traces)
+        VolumeWorld::with(dice, n_volumes, mutation, traces)
     }
 
-    fn with(
-        mut dice: SimRng,
-        n_volumes: usize,
-        level: ClusterLevel,
-        mutation: Option<VolumeMutation>,
-        traces: bool,
-    ) -> VolumeWorld {
+    fn with(mut dice: SimRng, n_volumes: usize, mutation: Option<VolumeMutation>, traces: bool) -> VolumeWorld {
         let mut world = VolumeWorld {
             now: 0,
             mutation,
@@ -160,7 +152,7 @@ impl VolumeWorld {
         };
 
         world.store.now = timestamp(0);
-        for (key, object) in initial_objects(n_volumes, level) {
+        for (key, object) in initial_objects(n_volumes) {
             world.store.create(&key, object);
         }
         for node in &mut world.nodes {
@@ -187,7 +179,7 @@ impl VolumeWorld {
     /// Restores both volumes of a running pod. The only fault is that the leader fails in `phase`.
     #[cfg(test)]
     pub fn restore_with_new_leader(seed: u64, phase: OperationPhase, is_from_client: bool) -> VolumeSimReport {
-        let mut world = VolumeWorld::with(SimRng::of(seed, 0), 2, ClusterLevel::FIVE, None, false);
+        let mut world = VolumeWorld::with(SimRng::of(seed, 0), 2, None, false);
         world.fault_rate = 0;
         world.deposes_in = Some(phase);
         for node in &mut world.nodes {

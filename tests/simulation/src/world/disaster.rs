@@ -215,7 +215,10 @@ impl SimWorld {
             Some((GenerationRelation::OtherCluster, _)) => return None,
             _ => node.generation = Some(own),
         }
-        let mark = node.agent.as_ref().map(|agent| agent.mark).filter(|_| mutation != Some(Mutation::TrustRevision));
+        if mutation == Some(Mutation::TrustRevision) {
+            return Some(revision);
+        }
+        let mark = node.agent.as_ref().map(|agent| agent.mark);
         Some(resume_revision(&Hello { revision, mark, ..Hello::default() }, |revision| replica.time_of(revision)).0)
     }
 

@@ -1,6 +1,6 @@
 //! Rolling upgrade: servers and then agents are restarted with a new version, one after the other, under load.
 //!
-//! The first upgrade of a run takes the servers from level 1 to level 2. With an odd seed, one of them goes back and
+//! The first upgrade of a run takes the servers to the newest level. With an odd seed, one of them goes back and
 //! forward again. Then the real rule decides whether the level is raised. No server may ever be sent, or go back with,
 //! an entry that its binary cannot read.
 
@@ -31,11 +31,11 @@ impl SimWorld {
         }
         self.version += 1;
         let running = self.hosts.iter().filter(|(_, host)| host.server.is_some());
-        self.restarts = running.map(|(id, _)| Restart::Server(*id, ClusterLevel::TWO)).collect();
+        self.restarts = running.map(|(id, _)| Restart::Server(*id, ClusterLevel::NEWEST)).collect();
         if let Some(&Restart::Server(id, _)) =
             self.restarts.front().filter(|_| self.version == 1 && self.plan.seed % 2 == 1)
         {
-            self.restarts.extend([ClusterLevel::ONE, ClusterLevel::TWO].map(|level| Restart::Server(id, level)));
+            self.restarts.extend([ClusterLevel::OLDEST, ClusterLevel::NEWEST].map(|level| Restart::Server(id, level)));
         }
         self.restarts.push_back(Restart::Finalize);
         self.restarts.extend((0..self.nodes.len()).map(Restart::Agent));
@@ -73,8 +73,8 @@ impl SimWorld {
         let Some(host) = self.hosts.get_mut(&id).filter(|host| self.version > 0 && !host.is_gone) else { return };
         let is_new = |message: &Bytes| message.windows(NEW_FORMAT.len()).any(|part| part == NEW_FORMAT.as_bytes());
         host.has_new_format = host.has_new_format || messages.iter().any(is_new);
-        if host.has_new_format && host.newest_level < ClusterLevel::TWO {
-            self.facts.fail(format!("s{id} supports only level 1, and has an entry of level 2"));
+        if host.has_new_format && host.newest_level < ClusterLevel::NEWEST {
+            self.facts.fail(format!("s{id} has an entry of a level that it does not support"));
         }
     }
 
@@ -84,12 +84,13 @@ impl SimWorld {
             id: MachineId { role: MachineRole::Server, name: name(*id) },
             build: Some(BuildInfo { newest_level: host.newest_level, ..BuildInfo::named(None) }),
             is_leader: *id == leader,
+            is_refused: false,
             contact: if host.server.is_some() { MachineContact::Alive } else { MachineContact::Silent },
         };
         let machines: Vec<UpgradeMachine> = self.hosts.iter().filter(|(_, host)| !host.is_gone).map(machine).collect();
         let now = self.time(leader);
         let Some(server) = self.running(leader) else { return };
-        let level = server.replica.view().level();
+        let level = server.replica.view().level().max(ClusterLevel::OLDEST);
         let next = next_level(level, &machines);
         if let Some(next) = next.as_ref().ok().filter(|next| **next > level) {
             let namespace =

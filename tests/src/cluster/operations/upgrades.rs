@@ -1,9 +1,10 @@
-//! Upgrades: with `copepod upgrade` between two builds and from versions 0.2.0 to 0.4.0, and by hand from version 0.1.0.
+//! Upgrades: between two builds and from the previous release, and the refusal of older machines.
 //!
 //! "Another build" is the binary under test with another stamp, or a C program that behaves badly.
 
 mod last_release;
 mod lookups;
+mod refusals;
 mod traffic;
 mod volumes;
 
@@ -21,16 +22,23 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cluster::harness::{LAB, LabCluster, beside_program, fetch, hello_manifest, making, program, run, text};
+use crate::cluster::harness::{LAB, LabCluster, beside_program, making, program, run, text};
 use traffic::{Traffic, WebSocket};
+
+/// Version 0.5.0.
+const LAST_RELEASE_COMMIT: &str = "96ce6c27";
 
 const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Writes the binary under test with the stamp of a later release. Returns its path.
 pub(super) fn stamped(cluster: &LabCluster) -> String {
-    let stamp = format!("copepod 9.0.0 next {} 5-6\0", running_build().architecture);
-    let path = cluster.directory().join("next").display().to_string();
+    stamped_as(cluster, "9.0.0", "6-7")
+}
+
+fn stamped_as(cluster: &LabCluster, version: &str, levels: &str) -> String {
+    let stamp = format!("copepod {version} next {} {levels}\0", running_build().architecture);
+    let path = cluster.directory().join(version).display().to_string();
     run("strip", &["-o", &path, &program().display().to_string()]);
     let mut file = fs::File::options().read(true).write(true).open(&path).unwrap();
     let start = stamp_range(&mut file).unwrap().start;
@@ -96,16 +104,16 @@ fn leader(cluster: &LabCluster) -> &'static str {
 fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     let cluster = LabCluster::up(1, 1);
     settled_status(&cluster);
-    has(&cluster.ok(&["version"]), "cluster level: 5");
+    has(&cluster.ok(&["version"]), "cluster level: 6");
 
     let cut = cluster.directory().join("cut").display().to_string();
-    fs::write(&cut, &fs::read(broken(&cluster, None, "1-5", "")).unwrap()[..4096]).unwrap();
+    fs::write(&cut, &fs::read(broken(&cluster, None, "5-6", "")).unwrap()[..4096]).unwrap();
     has(&cluster.fails(&["upgrade", &cut]), "is truncated");
     has(&cluster.fails(&["upgrade", "/bin/true"]), "is not Copepod");
-    has(&cluster.fails(&["upgrade", &broken(&cluster, Some("riscv64"), "1-5", "")]), "server s1 needs a binary for");
-    has(&cluster.fails(&["upgrade", &broken(&cluster, None, "6-7", "")]), "supports only level 6-7");
+    has(&cluster.fails(&["upgrade", &broken(&cluster, Some("riscv64"), "5-6", "")]), "server s1 needs a binary for");
+    has(&cluster.fails(&["upgrade", &broken(&cluster, None, "7-8", "")]), "supports only level 7-8");
     has(&cluster.fails(&["upgrade", "rollback"]), "has not upgraded this cluster");
-    let exits = broken(&cluster, None, "1-5", "return 1");
+    let exits = broken(&cluster, None, "5-6", "return 1");
     has(&cluster.ok(&["upgrade", &exits, "--dry-run"]), "1 server and 1 node to restart");
     only_its_own_permission_allows_an_upgrade(&cluster, &exits);
 
@@ -121,12 +129,12 @@ fn bad_binaries_are_refused_or_taken_back_and_a_good_one_is_final() {
     assert_eq!(n_upgraded(&cluster), 2);
     let (status, checksum) = (settled_status(&cluster), sha256(fs::File::open(&next).unwrap()).unwrap());
     assert_eq!(status.matches(&checksum[..12]).count(), 3, "of the upgrade, the server and the node:\n{status}");
-    has(&status, "raises it to 6 and rules out a rollback; automatic finalization is held");
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 6");
+    has(&status, "raises it to 7 and rules out a rollback; automatic finalization is held");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 7");
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot be rolled back, because the upgrade was finalized");
 
     // The server goes back to the binary that the upgrade selected, not to the installed one.
-    let failure = cluster.fails(&["upgrade", &broken(&cluster, None, "5-6", "return 1")]);
+    let failure = cluster.fails(&["upgrade", &broken(&cluster, None, "6-7", "return 1")]);
     has(&failure, "server s1: 6.6.6 (broken) exited before it became healthy");
     has(&failure, "last words");
     restart(&cluster, "s1", &program());
@@ -164,16 +172,12 @@ fn only_its_own_permission_allows_an_upgrade(cluster: &LabCluster, file: &str) {
 
 /// Stops a member as a service manager does, and starts it with this binary.
 fn restart(cluster: &LabCluster, member: &str, program: &Path) {
-    restart_with(cluster, member, program, &[]);
-}
-
-fn restart_with(cluster: &LabCluster, member: &str, program: &Path, environment: &[(&str, &str)]) {
     let process = cluster.process(member);
     kill(Pid::from_raw(process), Signal::SIGTERM).unwrap();
     cluster.until_ended(process);
     let mut heal = Command::new(program);
     heal.args(["lab", "heal", member]).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG");
-    let healed = heal.envs(environment.iter().copied()).output().unwrap();
+    let healed = heal.output().unwrap();
     assert!(healed.status.success(), "{}", text(&healed));
 }
 
@@ -205,11 +209,12 @@ fn snapshot_and_change_leader(cluster: &LabCluster) {
     cluster.until("the leader changes", || cluster.try_run(&["server", "transfer", next]).status.success());
 }
 
-/// The binary of a release: the one that a variable names, or one that is built from its commit.
-fn released(variable: &str, commit: &str) -> PathBuf {
-    if let Some(path) = std::env::var_os(variable) {
+/// Returns the binary of the previous release: the one in `COPEPOD_RELEASED`, or one that is built from its commit.
+fn last_released() -> PathBuf {
+    if let Some(path) = std::env::var_os("COPEPOD_RELEASED") {
         return path.into();
     }
+    let commit = LAST_RELEASE_COMMIT;
     let _alone = making(commit);
     let directory = beside_program(commit);
     let program = directory.join("target/ci/copepod");
@@ -222,113 +227,6 @@ fn released(variable: &str, commit: &str) -> PathBuf {
         assert!(built.status.success(), "{}", text(&built));
     }
     program
-}
-
-/// Returns the binary of version 0.4.0.
-fn last_released() -> PathBuf {
-    released("COPEPOD_RELEASED", "5bcdab11")
-}
-
-fn version_0_3_0() -> PathBuf {
-    released("COPEPOD_RELEASED_0_3_0", "e29effba")
-}
-
-fn version_0_2_0() -> PathBuf {
-    released("COPEPOD_RELEASED_0_2_0", "3c364b4b")
-}
-
-fn version_0_1_0() -> PathBuf {
-    released("COPEPOD_RELEASED_0_1_0", "6a60fd7a")
-}
-
-/// Each feature of this version either is refused, or writes nothing that stops version 0.1.0.
-fn use_what_is_new_at_the_first_level(cluster: &LabCluster) {
-    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default"]);
-    cluster.ok(&["alerts", "add-receiver", "phone", "http://127.0.0.1:9/", "--format", "ntfy"]);
-    cluster.ok(&["upgrade", "hold"]);
-    cluster.until("the audit log has events", || text(&cluster.try_run(&["audit"])).contains(" admin "));
-    has(&cluster.ok(&["encryption", "status"]), "off until cluster level 2");
-    for refused in [&["encryption", "rotate"][..], &["ca", "rotate"], &["revoke", "--user", "ada"]] {
-        has(&cluster.fails(refused), "needs cluster level 2");
-    }
-}
-
-#[test]
-#[ignore = "long: builds version 0.1.0; needs root, cluster, git"]
-fn nodes_that_have_used_wireguard_go_back_to_version_0_1_0() {
-    let (old, new) = (version_0_1_0(), program());
-    let cluster = LabCluster::up_as(&old, 1, 2, &[]);
-    cluster.apply(&hello_manifest(1, "hello"));
-    cluster.until_ready("hello", 1);
-    // One of the two has to pass the request on to the other.
-    let ports = ["n1", "n2"].map(|node| format!("{}:30080", cluster.node_address(node)));
-    let is_served = || ports.iter().all(|port| fetch(port, "/").is_ok());
-    // Packages may upgrade the agents before the servers.
-    for node in ["n1", "n2"] {
-        restart(&cluster, node, &new);
-    }
-    let version = running_build().kubelet_version();
-    cluster.until("the nodes report", || cluster.ok(&["get", "nodes"]).matches(&version).count() == 2);
-    cluster.until("the pod is reached", is_served);
-    restart(&cluster, "s1", &new);
-    for node in ["n1", "n2"] {
-        restart_with(&cluster, node, &new, &[("COPEPOD_ENCRYPTION", "always")]);
-    }
-    cluster.until("the nodes encrypt", || text(&cluster.try_run(&["why", "node/n1"])).contains("direct to"));
-    cluster.until("the pod is reached through WireGuard", is_served);
-    for member in ["n1", "n2", "s1"] {
-        restart(&cluster, member, &old);
-    }
-    cluster.until("the pod is reached without it", is_served);
-}
-
-#[test]
-#[ignore = "long: builds version 0.1.0, and restarts six machines three times; needs root, cluster, git"]
-fn version_0_1_0_goes_forward_back_and_forward_and_is_refused_after_finalize() {
-    let (old, new) = (version_0_1_0(), program());
-    let cluster = LabCluster::up_as(&old, 3, 3, &[]);
-    let traffic = Traffic::start(&cluster, &NODES);
-    let mut sockets = Vec::new();
-    let mut replace = |member: &str, program: &Path| {
-        let is_node = NODES.contains(&member);
-        let mut opened_before = is_node.then(|| WebSocket::open(&cluster, member));
-        restart(&cluster, member, program);
-        match &mut opened_before {
-            Some(socket) => Traffic::until_gateway_runs(&cluster, member, program, socket),
-            None => until_healthy(&cluster),
-        }
-        // A gateway of version 0.1.0 ends its connections a minute after it was replaced.
-        sockets.extend(opened_before.filter(|_| program == old));
-        snapshot_and_change_leader(&cluster);
-        sockets.iter_mut().for_each(WebSocket::check);
-    };
-    let forward = || SERVERS.into_iter().chain(NODES);
-    forward().for_each(|member| replace(member, &new));
-    has(&cluster.ok(&["version"]), "cluster level: 1");
-    use_what_is_new_at_the_first_level(&cluster);
-    forward().rev().for_each(|member| replace(member, &old));
-    has(&cluster.ok(&["history", "user.copepod.io/ada"]), "user.copepod.io/ada");
-    for member in forward() {
-        if member == "n3" {
-            cluster.until("n3 is in the way", || {
-                cluster.fails(&["upgrade", "finalize"]).contains(": node n3 runs 0.1.0. ")
-            });
-        }
-        replace(member, &new);
-    }
-    cluster.until("it is finalized", || text(&cluster.try_run(&["upgrade", "finalize"])).contains("now at level 5"));
-    sockets.iter_mut().for_each(WebSocket::check);
-    let n_encrypted = || text(&cluster.try_run(&["encryption", "status"])).matches("  encrypted ").count();
-    cluster.until("all servers encrypt", || n_encrypted() == 3);
-    has(&cluster.ok(&["user", "list"]), "ada");
-    println!("{}", traffic.end(&cluster));
-
-    restart(&cluster, "s3", &old);
-    cluster.until("the old server says why it exits", || cluster.log("s3").contains("at level 5; install Copepod"));
-    restart(&cluster, "n3", &old);
-    let record = Path::new("/run/copepod").join(cluster.directory().file_name().unwrap()).join("n3/agent.json");
-    let standing = || fs::read_to_string(&record).unwrap_or_default();
-    cluster.until("the old agent is told what to install", || standing().contains("only level 1; install Copepod"));
 }
 
 #[test]
@@ -364,13 +262,13 @@ fn an_upgrade_survives_its_client_its_leader_and_a_power_cut_and_can_be_rolled_b
     assert_eq!(n_upgraded(&cluster), 4);
     faults_stop_an_upgrade(&cluster);
     assert_eq!(n_upgraded(&cluster), 4);
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 6");
+    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 7");
     socket.check();
     println!("{}", traffic.end(&cluster));
 }
 
 fn faults_stop_an_upgrade(cluster: &LabCluster) {
-    let hangs = broken(cluster, None, "5-6", "pause()");
+    let hangs = broken(cluster, None, "6-7", "pause()");
     cluster.ok(&["server", "transfer", "s1"]);
     cluster.ok(&["lab", "stop", "s3"]);
     has(&cluster.fails(&["upgrade", &hangs]), "server s3 does not respond");

@@ -143,6 +143,5 @@ impl VolumeWorld {
         if agent.is_given_up {
             self.report.outcomes.insert("write on a node that was given up".to_owned());
         }
-        self.give_up_late_write(write);
     }
 }

@@ -1,9 +1,6 @@
 //! The restores that users request, and what a node does with their orders.
 
-use copepod_api::{
-    ClusterLevel,
-    volume_operations::{OperationSource, OperationSpec, RestoredClaim},
-};
+use copepod_api::volume_operations::{OperationSource, OperationSpec, RestoredClaim};
 use copepod_volume_operations::{OrderAnswer, RestoreOrder, RestoreReceipt, operations};
 
 use super::{
@@ -31,7 +28,7 @@ pub(super) struct RestoreChoice {
 impl VolumeWorld {
     pub(super) fn random_restore(&mut self) -> RestoreChoice {
         let is_from_client = self.dice.chance(300);
-        let is_partial = self.dice.chance(100) || is_from_client && self.store.view.level() < ClusterLevel::FIVE;
+        let is_partial = self.dice.chance(100);
         let only = is_partial.then(|| self.pick(self.oracles.len()));
         RestoreChoice { is_from_client, only, discards: self.dice.chance(250), ..RestoreChoice::default() }
     }
@@ -175,7 +172,7 @@ impl VolumeWorld {
         let view = &self.store.view;
         let has_stopped_pods = operations(view, None)
             .any(|it| it.metadata.name == order.operation && it.owns(&order.claim) && it.status.stopping.is_some());
-        if has_stopped_pods && !order.discards && view.level() >= ClusterLevel::FIVE {
+        if has_stopped_pods && !order.discards {
             let details = format!("{} transfers {} while the pods are down", order.operation, order.claim);
             self.noticed = VolumeInvariant::ShortDowntime.violated(details).err();
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    ClusterLevel, Timestamp,
+    Timestamp,
     standby::{PlannedPromotion, PromotionRequest, STANDBY_ANNOTATION},
     time::rfc3339,
     volume_copies::CopyRole,
@@ -282,40 +282,19 @@ impl VolumeWorld {
         }
     }
 
-    /// Below level 5, a restore stops the pod only in `Switch`, so it also discards what the pod writes until it exits.
-    pub(super) fn give_up_late_write(&mut self, write: WriteSet) {
-        let view = self.store.view.clone();
-        if view.level() >= ClusterLevel::FIVE {
-            return;
-        }
-
-        for operation in operations(&view, None).filter(|it| it.status.phase == OperationPhase::Switch) {
-            let Some((_, UserRequest { spec, backup: Some(_), .. })) = self.users.request_of(&operation) else {
-                continue;
-            };
-            for (volume, claim) in self.all_claims().iter().enumerate() {
-                if spec.consent.in_use && spec.claims.contains(claim) {
-                    self.oracles[volume].give_up(write);
-                }
-            }
-        }
-    }
-
     /// Returns whether an adoption must find the other volume's copy: the node has one copy of each volume with this
     /// copy's role, and they have the same writes.
     fn has_counterparts(&self, id: &str) -> bool {
         let is_moved = |role: CopyRole| matches!(role, CopyRole::Live | CopyRole::Moved);
-        self.store.view.level() >= ClusterLevel::FIVE
-            && self.nodes.iter().any(|node| {
-                let Some(chosen) = node.storage.iter().find_map(|storage| storage.find(id)) else { return false };
-                let role = chosen.marker.role;
-                node.storage.iter().all(|storage| {
-                    let alike = storage
-                        .copies()
-                        .filter(|it| it.marker.role == role || is_moved(it.marker.role) && is_moved(role));
-                    alike.map(|copy| copy.writes).eq([chosen.writes])
-                })
+        self.nodes.iter().any(|node| {
+            let Some(chosen) = node.storage.iter().find_map(|storage| storage.find(id)) else { return false };
+            let role = chosen.marker.role;
+            node.storage.iter().all(|storage| {
+                let alike =
+                    storage.copies().filter(|it| it.marker.role == role || is_moved(it.marker.role) && is_moved(role));
+                alike.map(|copy| copy.writes).eq([chosen.writes])
             })
+        })
     }
 
     fn random_command(&mut self) -> SimVolumeCommand {

@@ -1,13 +1,14 @@
-//! `copepod upgrade` under load, from the binary of the last release and from those of earlier releases.
+//! `copepod upgrade` under load, from the binary of the last release.
 
 use std::{fs, path::Path};
+
+use copepod_api::ClusterLevel;
 
 use super::{
     NODES, SERVERS, has, last_released,
     lookups::Lookups,
     settled_status, snapshot_and_change_leader,
     traffic::{Traffic, WebSocket},
-    version_0_2_0, version_0_3_0,
 };
 use crate::cluster::harness::{LabCluster, program};
 
@@ -21,30 +22,16 @@ fn assert_all_run(cluster: &LabCluster, program: &Path) {
     }
 }
 
+/// Asserts that no write is lost, no request fails and no container restarts.
 #[test]
 #[ignore = "long: builds the last release, and restarts six machines three times; needs root, cluster, git"]
 fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
-    upgrade_roll_back_and_finalize(&last_released(), 4);
-}
-
-#[test]
-#[ignore = "long: builds version 0.3.0, and restarts six machines three times; needs root, cluster, git"]
-fn version_0_3_0_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
-    upgrade_roll_back_and_finalize(&version_0_3_0(), 3);
-}
-
-#[test]
-#[ignore = "long: builds version 0.2.0, and restarts six machines three times; needs root, cluster, git"]
-fn version_0_2_0_is_upgraded_rolled_back_upgraded_and_finalized_under_load() {
-    upgrade_roll_back_and_finalize(&version_0_2_0(), 2);
-}
-
-/// Asserts that no write is lost, no request fails and no container restarts. `old` creates clusters at `old_level`.
-fn upgrade_roll_back_and_finalize(old: &Path, old_level: u32) {
+    let released = last_released();
+    let old = released.as_path();
     let tested = program();
     let new = tested.as_path();
     let file = new.display().to_string();
-    let level = format!("cluster level: {old_level}");
+    let level = format!("cluster level: {}", ClusterLevel::OLDEST);
 
     let mut cluster = LabCluster::up_as(old, 3, 3, &[]);
     settled_status(&cluster);
@@ -72,7 +59,7 @@ fn upgrade_roll_back_and_finalize(old: &Path, old_level: u32) {
     }
 
     let lookups = Lookups::start(&cluster, &NODES);
-    has(&cluster.ok(&["upgrade", "finalize"]), "now at level 5");
+    has(&cluster.ok(&["upgrade", "finalize"]), &format!("now at level {}", ClusterLevel::NEWEST));
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot be rolled back, because the upgrade was finalized");
     snapshot_and_change_leader(&cluster);
     socket.check();

@@ -21,8 +21,7 @@ const SERVER: &str = "10.96.0.10:53";
 /// Id 1, recursion desired, and one question for the A record of the Service `hello`.
 const QUERY: &[u8] = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x05hello\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01";
 
-/// As in the C library, which then asks once more. Version 0.2.0 may lose the query that is being answered at the moment
-/// when it gives up the port, or takes it back.
+/// As in the C library, which then asks once more.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// Shorter than any restart.

@@ -2,15 +2,13 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     io::{Read, Write},
     net::TcpStream,
-    path::Path,
 };
 
 use crate::cluster::{
     faults::writers::Writers,
-    harness::{BUSYBOX, HttpLoad, LAB, LabCluster, PATIENCE, fetch, hello_manifest},
+    harness::{BUSYBOX, HttpLoad, LabCluster, PATIENCE, fetch, hello_manifest},
 };
 
 /// The pod `echo` accepts every upgrade, and then sends back what it gets.
@@ -58,19 +56,6 @@ impl Traffic {
         let containers = nodes.iter().flat_map(|node| cluster.running_programs(node)).collect();
         let nodes = nodes.iter().map(|node| (*node).to_owned()).collect();
         Traffic { writers: Writers::on(cluster, 1), load: HttpLoad::on(addresses, "/", 1), nodes, containers }
-    }
-
-    /// Waits until a node listens on port 80 with a gateway of this binary and with no other.
-    pub fn until_gateway_runs(cluster: &LabCluster, node: &str, program: &Path, socket: &mut WebSocket) {
-        cluster.until("the gateway is replaced", || {
-            let mut ss = std::process::Command::new("ip");
-            let listeners = ss.args(["netns", "exec", &format!("copepod-{LAB}-{node}"), "ss", "-Htlnp", "sport", "80"]);
-            let listeners = String::from_utf8_lossy(&listeners.output().unwrap().stdout).into_owned();
-            let pids = listeners.split("pid=").skip(1).filter_map(|rest| rest.split(',').next());
-            let programs: BTreeSet<_> = pids.map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok()).collect();
-            programs == BTreeSet::from([program.canonicalize().ok()])
-        });
-        socket.check();
     }
 
     /// Asserts that no write was lost, no request failed and no container restarted. Returns the counts.

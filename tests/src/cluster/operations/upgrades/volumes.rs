@@ -1,16 +1,14 @@
-//! Volumes in a cluster of an earlier release: this client restores them, and they survive a rollback.
+//! Volumes in a cluster of the previous release: this client restores them, and they survive a rollback.
 
-use std::path::Path;
-
-use super::{has, last_released, settled_status, version_0_3_0};
+use super::{last_released, settled_status};
 use crate::cluster::{
     harness::{LabCluster, program},
     storage::copies::RowLab,
 };
 
-/// Starts a cluster of a released binary, with the database `db` and its row `first`.
-fn released_lab(released: &Path, n_nodes: u32) -> RowLab {
-    let lab = RowLab { cluster: LabCluster::up_as(released, 1, n_nodes, &[]) };
+/// Starts a cluster of the previous release, with the database `db` and its row `first`.
+fn released_lab(n_nodes: u32) -> RowLab {
+    let lab = RowLab { cluster: LabCluster::up_as(&last_released(), 1, n_nodes, &[]) };
     lab.start("db");
     lab.write("db", "first");
     lab
@@ -19,31 +17,13 @@ fn released_lab(released: &Path, n_nodes: u32) -> RowLab {
 #[test]
 #[ignore = "long: builds the last release; needs root, cluster, git"]
 fn this_client_restores_volumes_under_a_leader_of_the_last_release() {
-    let lab = released_lab(&last_released(), 2);
+    let lab = released_lab(2);
     let repository = lab.back_up("backups");
-    restore_a_copy_and_a_lost_node(&lab, &repository);
-}
-
-#[test]
-#[ignore = "long: builds version 0.3.0; needs root, cluster, git"]
-fn this_client_restores_volumes_under_a_leader_of_version_0_3_0() {
-    let lab = released_lab(&version_0_3_0(), 2);
-    let repository = lab.back_up("backups");
-
-    // That version cannot discard the old files first.
-    let named = ["restore", &repository, "--volumes", "metadata.name=data-db-0"];
-    let discarding = [&named[..], &["--overwrite", "--discard-old-files"]].concat();
-    has(&lab.cluster.fails(&discarding), "nothing was changed");
-
-    restore_a_copy_and_a_lost_node(&lab, &repository);
-}
-
-fn restore_a_copy_and_a_lost_node(lab: &RowLab, repository: &str) {
     let cluster = &lab.cluster;
     let [node, other] = lab.nodes();
     lab.write("db", "unsaved");
 
-    let named = ["restore", repository, "--volumes", "metadata.name=data-db-0"];
+    let named = ["restore", &repository, "--volumes", "metadata.name=data-db-0"];
     let copying = [&named[..], &["--to-claim", "data-copy-0", "--node", other]].concat();
     cluster.ok(&[&copying[..], &["--check"]].concat());
     assert_eq!(cluster.items(&["pvc"]).len(), 1);
@@ -52,7 +32,7 @@ fn restore_a_copy_and_a_lost_node(lab: &RowLab, repository: &str) {
     assert_eq!(lab.rows("copy"), ["first"]);
 
     cluster.ok(&["lab", "stop", node]);
-    let lost = ["restore", repository, "--lost-node", node, "--yes"];
+    let lost = ["restore", &repository, "--lost-node", node, "--yes"];
     cluster.until("the node is lost", || cluster.fails(&lost[..4]).contains("pass --yes"));
     cluster.ok(&lost);
     assert_eq!(lab.nodes(), [other, node]);
@@ -62,7 +42,7 @@ fn restore_a_copy_and_a_lost_node(lab: &RowLab, repository: &str) {
 #[test]
 #[ignore = "long: builds the last release; needs root, cluster, git"]
 fn the_last_release_takes_over_a_pod_and_a_volume_that_were_created_before_the_rollback() {
-    let lab = released_lab(&last_released(), 1);
+    let lab = released_lab(1);
     let cluster = &lab.cluster;
     settled_status(cluster);
 
