@@ -43,7 +43,7 @@ inside() {
 
     first=$(cat "$1/first")
     shift
-    "$tests/systemd-machine" enter "$first" env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin COPEPOD_LAB=none "$@"
+    "$tests/systemd-machine" enter "$first" env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"
 }
 
 # Boots a machine, and connects it to the router.
@@ -65,7 +65,7 @@ start_sshd() {
 on_laptop() {
     # shellcheck disable=SC2016
     ip netns exec "$laptop" sh -ec 'mount --bind "$0" /etc/resolv.conf; exec "$@"' "$work/resolv.conf" \
-        env -i PATH="$work/bin:/usr/bin:/bin" HOME="$work/home" COPEPOD_LAB=none SHELL=/bin/sh \
+        env -i PATH="$work/bin:/usr/bin:/bin" HOME="$work/home" SHELL=/bin/sh \
         KUBECONFIG="$work/home/.kube/config" SSL_CERT_FILE="$work/pebble-root.pem" "$@"
 }
 

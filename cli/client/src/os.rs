@@ -29,9 +29,9 @@ use copepod_base::{AtomicFile, Durability};
 pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
     RawMode, allow_many_connections, canonical, change_time, create_directory, editor_command, file_mode, file_owner,
-    home_directory, host_name, is_foreign_to_root, is_owned_by_root, prepare_process, print_on_interrupt, read_at,
-    read_input, redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone,
-    terminal_size, user_id, window_changes,
+    home_directory, host_name, is_foreign_to_root, prepare_process, print_on_interrupt, read_at, read_input,
+    redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone, terminal_size,
+    user_id, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;

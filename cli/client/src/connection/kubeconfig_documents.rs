@@ -116,28 +116,6 @@ impl KubeconfigDocuments {
         contexts.filter(|(_, context)| context["cluster"] == cluster).map(|(name, _)| name).collect()
     }
 
-    /// Returns the context of the login that versions up to 0.3.0 would have named `USER@ADDRESS`, unless a context has
-    /// that name, or several match.
-    pub fn renamed_context(&self, old_name: &str) -> Option<&str> {
-        let (user, address) = old_name.rsplit_once('@')?;
-        let contexts = self.entries(KubeconfigList::Contexts);
-        if contexts.contains_key(old_name) {
-            return None;
-        }
-
-        let is_login = |cluster: &Value| {
-            text(&cluster["server"]).strip_prefix("https://") == Some(address)
-                && EntryOrigin::of_cluster(cluster).is_some_and(|origin| origin.user == user)
-        };
-        let mut matching = contexts.into_iter().filter(|(_, context)| {
-            context["user"] == context["cluster"]
-                && self.get(KubeconfigList::Clusters, text(&context["cluster"])).is_some_and(is_login)
-        });
-
-        let (name, _) = matching.next()?;
-        matching.next().is_none().then_some(name)
-    }
-
     /// Returns the name and the content of the cluster entry that `copepod up` has written for a local cluster.
     pub fn local_entry(&self, cluster_name: &str) -> Option<(&str, &Value)> {
         self.entries(KubeconfigList::Clusters).into_iter().find(|(_, cluster)| {
@@ -175,23 +153,6 @@ impl KubeconfigDocuments {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_login_is_found_by_its_user_and_address() {
-        let login = "
-clusters:
-- {name: ada@prod, cluster: {server: 'https://a:6443', extensions: [{name: copepod.io/origin, extension: {user: ada}}]}}
-contexts: [{name: work, context: {cluster: ada@prod, user: ada@prod}}]";
-        let config = KubeconfigDocuments::of_texts(&[login]);
-        assert_eq!(config.renamed_context("ada@a:6443"), Some("work"));
-        assert_eq!(config.renamed_context("lin@a:6443"), None);
-        assert_eq!(config.renamed_context("ada@b:6443"), None);
-
-        for other in ["{name: 'ada@a:6443'}", "{name: second, context: {cluster: ada@prod, user: ada@prod}}"] {
-            let config = KubeconfigDocuments::of_texts(&[login, format!("contexts: [{other}]").as_str()]);
-            assert_eq!(config.renamed_context("ada@a:6443"), None, "{other}");
-        }
-    }
 
     #[test]
     fn removing_the_current_context_selects_no_other() {

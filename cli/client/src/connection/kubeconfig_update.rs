@@ -168,7 +168,7 @@ impl NewContext {
     /// Whether a cluster entry is from an earlier login of the same user to the same cluster.
     fn replaces(&self, name: &str, cluster: &Value) -> bool {
         let Some(earlier) = EntryOrigin::of_cluster(cluster).filter(|origin| !origin.user.is_empty()) else {
-            // Versions up to 0.3.0 recorded no origin, and named their entries after the address.
+            // A kubeconfig may have an entry without an origin, which is named after the address.
             return name == format!("{}@{}", self.origin.user, self.address);
         };
         if earlier.local_cluster().is_some() || self.origin.local_cluster().is_some() {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_of_an_earlier_version_keeps_its_name_and_namespace() {
+    fn a_context_without_an_origin_keeps_its_name_and_namespace() {
         let mut config = KubeconfigDocuments::of_texts(&["
 clusters: [{name: 'ada@a:6443', cluster: {server: 'https://a:6443'}}]
 users: [{name: 'ada@a:6443', user: {token: old}}]

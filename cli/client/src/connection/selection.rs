@@ -21,19 +21,6 @@ pub struct KubeconfigSelection {
 }
 
 pub fn select(global: &Global) -> CliResult<KubeconfigSelection> {
-    let mut selection = select_files(global)?;
-
-    // An invalid file is reported when a command uses it.
-    if let Some(name) = global.context.as_deref().filter(|name| name.contains('@'))
-        && let Some(Ok(config)) = KubeconfigFiles::of_list(selection.paths.clone()).map(|files| files.read())
-        && let Some(renamed) = config.renamed_context(name)
-    {
-        selection.context = Some(renamed.to_owned());
-    }
-    Ok(selection)
-}
-
-fn select_files(global: &Global) -> CliResult<KubeconfigSelection> {
     let context = global.context.clone();
     if let Some(path) = &global.kubeconfig {
         return Ok(KubeconfigSelection { paths: vec![path.clone()], context });
@@ -124,7 +111,9 @@ fn default_selection(global: &Global, own: Option<&Path>) -> CliResult<Kubeconfi
     if RUNS_CLUSTERS && File::open(&lab_file).is_ok() && (is_without_context() || is_selected_before_sudo) {
         return Ok(whole_file(&lab_file));
     }
-    if let Some(own) = own.filter(|_| current_lab.is_some() && !is_lab_named) {
+    if let Some(own) = own
+        && current_lab.is_some_and(|name| !is_lab_named || name == paths::lab_name())
+    {
         return Ok(whole_file(own));
     }
     // Root does not find a simulated cluster, or one whose name sudo has dropped, and must not use another cluster instead.
@@ -133,35 +122,14 @@ fn default_selection(global: &Global, own: Option<&Path>) -> CliResult<Kubeconfi
         return Err(CliError::new(message).hint("run this command without sudo, or choose a cluster with --kubeconfig"));
     }
 
-    let must_warn = is_lab_named && global.context.is_none();
-    let of_server = global.server_directory.map(|directory| directory().join("admin.kubeconfig"));
-    if let Some(path) = of_server.filter(|path| path.exists()) {
-        if must_warn {
-            warn_of_missing_lab("this machine's server");
-        }
-        return Ok(whole_file(&path));
-    }
-    if current_lab.as_ref().is_some_and(|name| *name != paths::lab_name()) {
+    // The next candidates are usually production clusters.
+    if is_lab_named {
         let message = format!("there is no local cluster {}", paths::lab_name());
         return Err(CliError::new(message).hint("start it with `copepod up`, or unset COPEPOD_LAB"));
     }
-    if must_warn && own.is_some() && current_lab.is_none() {
-        warn_of_missing_lab("the current context");
-    }
-    own.map(whole_file).ok_or_else(no_kubeconfig)
-}
 
-/// Warns that a command goes to `used` instead of the cluster in `COPEPOD_LAB`. This is not an error, because
-/// scripts for version 0.3.0 name a missing cluster, usually `none`, to reach the current context.
-fn warn_of_missing_lab(used: &str) {
-    static WARNING: std::sync::Once = std::sync::Once::new();
-
-    let name = paths::lab_name();
-    if name != "none" {
-        WARNING.call_once(|| {
-            eprintln!("warning: there is no local cluster {name}, so {used} is used; unset COPEPOD_LAB");
-        });
-    }
+    let of_server = global.server_directory.map(|directory| directory().join("admin.kubeconfig"));
+    of_server.as_deref().filter(|path| path.exists()).or(own).map(whole_file).ok_or_else(no_kubeconfig)
 }
 
 fn whole_file(path: &Path) -> KubeconfigSelection {
@@ -189,14 +157,10 @@ fn context_of_named_lab(config: &KubeconfigDocuments) -> Option<Option<String>> 
     Some((config.current_context() != Some(context)).then(|| context.to_owned()))
 }
 
-/// Whether `copepod up` has failed to add a context for the local cluster, or was of version 0.3.0 or earlier, which added
-/// none. Such a cluster stays the default until the next `copepod up`, so that its commands do not reach a remote cluster.
+/// Whether `copepod up` has failed to add a context for the local cluster. Such a cluster stays the default until the next
+/// `copepod up`, so that its commands do not reach a remote cluster.
 fn is_without_context() -> bool {
-    match fs::metadata(context_marker()) {
-        Ok(marker) => marker.len() > 0,
-        // Those versions had only clusters of root, and 0.4.0 left no marker for other users.
-        Err(_) => os::is_owned_by_root(&paths::lab_kubeconfig()),
-    }
+    fs::metadata(context_marker()).is_ok_and(|marker| marker.len() > 0)
 }
 
 /// Returns the local cluster that is the current context of the user who ran sudo. `sudo copepod up` adds the context to

@@ -134,10 +134,6 @@ pub fn is_foreign_to_root(path: &Path) -> bool {
         && path.ancestors().find_map(|it| it.metadata().ok()).is_some_and(|nearest| nearest.uid() != 0)
 }
 
-pub fn is_owned_by_root(path: &Path) -> bool {
-    path.metadata().is_ok_and(|metadata| metadata.uid() == 0)
-}
-
 /// Creates a directory and its missing parents, with this mode less the umask.
 pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)

@@ -146,10 +146,6 @@ pub fn is_foreign_to_root(_path: &Path) -> bool {
     false
 }
 
-pub fn is_owned_by_root(_path: &Path) -> bool {
-    false
-}
-
 pub fn create_directory(path: &Path, _mode: u32) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }

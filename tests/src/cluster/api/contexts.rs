@@ -109,6 +109,12 @@ fn a_local_cluster_is_a_context_of_the_user_who_ran_sudo() {
     assert!(home.sudo("down").contains("remote is the current context again"));
     assert_eq!(home.ok("config get-contexts -o name"), "remote\n");
     assert_eq!(home.ok("config current-context"), "remote\n");
+
+    // A command for a local cluster that is gone does not reach the current context.
+    let output = home.command(&program(), "get namespaces").env("COPEPOD_LAB", LAB).output().unwrap();
+    let said = text(&output);
+    assert!(!output.status.success() && said.contains(&format!("error: there is no local cluster {LAB}")), "{said}");
+    assert!(!said.contains("127.0.0.1:1"), "{said}");
 }
 
 #[test]

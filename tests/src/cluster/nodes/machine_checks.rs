@@ -52,7 +52,7 @@ fn on_machine(script: &str) -> Output {
     let mut machine = Command::new("unshare");
     machine.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation", "private"]);
     machine.args(["sh", "-c", &format!("{HEALTHY}{script}")]).env("COPEPOD", program()).env("CLOCK", clock());
-    machine.env("COPEPOD_LAB", "none").env_remove("KUBECONFIG").output().expect("unshare runs")
+    machine.env_remove("COPEPOD_LAB").env_remove("KUBECONFIG").output().expect("unshare runs")
 }
 
 /// The rows that have not passed, each with its fix.

@@ -113,7 +113,7 @@ impl Machine {
         let mut command = Command::new("nsenter");
         command.arg(format!("--target={}", self.first.id())).args(["--mount", "--net", "--", program]).args(arguments);
         let path = format!("/run/bin:{}", std::env::var("PATH").unwrap_or_default());
-        command.env("PATH", path).env_remove("KUBECONFIG").env("COPEPOD_LAB", "none").stdin(Stdio::null());
+        command.env("PATH", path).env_remove("KUBECONFIG").env_remove("COPEPOD_LAB").stdin(Stdio::null());
         command.output().expect("util-linux is installed")
     }
 
