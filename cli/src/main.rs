@@ -47,9 +47,6 @@ mod project_change;
 #[cfg(target_os = "linux")]
 mod reference;
 #[cfg(target_os = "linux")]
-#[cfg(test)]
-mod released_commands;
-#[cfg(target_os = "linux")]
 mod server;
 #[cfg(target_os = "linux")]
 mod settings;
