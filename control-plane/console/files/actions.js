@@ -45,7 +45,7 @@ async function plan(requests) {
     const forecast = await post("/copepod/v1/plan", { objects, manager: "copepod-console" });
     return [...planLines(forecast), ...(forecast.lossWarnings ?? []).map(warningLine)];
   } catch (error) {
-    // 422: an older server, or a refusal, which the dry run gives in full.
+    // 422 is a refusal, which the dry run gives in full.
     if (![403, 404, 422].includes(error.code)) throw error;
   }
   for (const { path, mergePatch: merge, jsonPatch: patch } of requests) {
@@ -328,9 +328,7 @@ export function drain(path, node) {
     const options = { id: new Date().toISOString(), force: alone.length > 0, deleteEmptyDirData: withData.length > 0 };
     const objects = [{ ...parsePath(path), mergePatch: drainPatch(options) }];
     const forecast = await post("/copepod/v1/plan", { objects, manager: "copepod-console" });
-    const status = forecast.drains?.[node];
-    const { drainsNodes } = await get("/copepod/v1/apply");
-    if (!status || !drainsNodes) throw new Error("a server runs an older version; drain the node with `copepod drain`");
+    const status = forecast.drains[node];
     if (status.state.phase === "Failed") throw new Error(`the drain would fail: ${status.state.message}`);
     if (status.state.phase !== "Drained") throw new Error("the forecast is incomplete; drain the node with `copepod drain`");
 

@@ -66,13 +66,13 @@ export function membersOf(workloads, of) {
 const keyOf = (object) => `${object.plural}/${object.namespace}/${object.name}`;
 
 // Returns the stored `name` of a workload's application, and the `title` that people see. `listed` are the applications of
-// the status, by workload. It does not have a new workload yet, and is empty on a server of 0.3.0.
+// the status, by workload. It does not have a new workload yet.
 export function applicationOf(workload, listed) {
   const { name, title = name } = listed.get(keyOf(workload)) ?? { name: workload.object.metadata.labels?.[COMPOSE_PROJECT] ?? workload.name };
   return { name, title };
 }
 
-// Returns the state that the server reports. Without one, as on a server of 0.3.0, it only counts the ready pods.
+// Returns the state that the server reports. Without one, as for a new workload, it only counts the ready pods.
 function stateOf(workloads, states) {
   const worst = Object.keys(STATE_TONES).find((state) => workloads.some((workload) => states.get(keyOf(workload)) === state));
   if (["critical", "warning"].includes(worst) && isStopped(workloads)) return { text: `stopped, ${worst}`, tone: STATE_TONES[worst] };

@@ -28,7 +28,7 @@ async function ask() {
     if (notReady) return `This server is not ready: ${notReady}. Running pods are not affected, but nothing can be changed through it.`;
     return hasLeader ? "" : "This server has no quorum: it cannot reach a majority of the servers. Running pods are not affected, but nothing can be changed.";
   } catch (error) {
-    // An older server, or another Kubernetes.
+    // Another Kubernetes, which `copepod console` can also show.
     health.isServed = ![403, 404].includes(error.code);
     if (!health.isServed) return "";
     health.isReachable = false;

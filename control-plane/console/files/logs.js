@@ -118,7 +118,7 @@ async function searchLogs(path, { limit, signal, add, notice, changed }) {
       changed();
     }
   } catch (error) {
-    if (!signal.aborted) notice([404, 501].includes(error.code) ? "a time range needs servers and nodes of version 0.4.0" : error.message);
+    if (!signal.aborted) notice(error.code === 404 ? "a time range needs a Copepod cluster" : error.message);
   } finally {
     stop.abort();
   }

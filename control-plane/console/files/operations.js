@@ -9,9 +9,6 @@ import { h } from "./dom.js";
 // The annotation of `copepod stop`: the previous replicas, or "true". Starting leaves all other workloads as they are.
 const STOPPED = "copepod.io/stopped";
 
-// The console of 0.3.0 wrote this annotation instead.
-const OLD_STOPPED = "copepod.io/stopped-from";
-
 // `copepod console` converts Compose files itself, and a server starts a client for that.
 const projectsEndpoint = (namespace) => (location.protocol === "http:" ? "/console/projects" : `/copepod/v1/project-changes?${new URLSearchParams({ namespace })}`);
 
@@ -21,7 +18,7 @@ const isIdle = ({ kind, object }) => (kind === "CronJob" ? object.spec.suspend =
 
 function stoppedFrom(workload) {
   const { annotations = {} } = workload.object.metadata;
-  return workload.kind === "DaemonSet" || isIdle(workload) ? (annotations[STOPPED] ?? annotations[OLD_STOPPED]) : undefined;
+  return workload.kind === "DaemonSet" || isIdle(workload) ? annotations[STOPPED] : undefined;
 }
 
 // Whether it was stopped here, or has no pods for another reason.
@@ -61,7 +58,7 @@ export function startApplication({ title, workloads }) {
   const patchOf = (own) => {
     const before = wasStoppedHere ? stoppedFrom(own) : isScalable(own) && "1";
     const spec = { CronJob: { suspend: false }, DaemonSet: {} }[own.kind] ?? { replicas: /^\d+$/.test(before) ? Number(before) : 1 };
-    return before && { metadata: { annotations: { [STOPPED]: null, [OLD_STOPPED]: null } }, spec };
+    return before && { metadata: { annotations: { [STOPPED]: null } }, spec };
   };
   patchAll(workloads, patchOf, { title: `Start ${title}`, verb: "Start" });
 }

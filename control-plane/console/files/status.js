@@ -14,7 +14,7 @@ const EXPANDED_MAX = 8;
 // Calls `show(status)` at each change. A status that could not be read has the verdict "unknown", and the reason in `unchecked`.
 export function followStatus(namespace, onEnd, show) {
   poll(`/copepod/v1/status?${new URLSearchParams({ namespace })}`, INTERVAL_MS, onEnd, (status, error) => {
-    const reason = isUnsupported(error) ? "listing problems needs servers of version 0.4.0; see Alerts instead" : error?.message;
+    const reason = isUnsupported(error) ? "listing problems needs a Copepod cluster" : error?.message;
     show(status ?? { verdict: "unknown", unchecked: [reason], problems: [], applications: [] });
   });
 }

@@ -97,7 +97,7 @@ const isUsable = ({ hasData, isComplete, isDamaged }) => hasData && isComplete &
 function followBackups(namespace, onEnd, show) {
   poll(`/copepod/v1/volume-backups?${new URLSearchParams({ namespace })}`, MEASURE_MS, onEnd, (answer, error) => {
     if (answer) show({ items: answer.items, warnings: [...answer.warnings, ...answer.damaged.map((id) => `Backup ${id} is damaged.`)] });
-    else show({ items: [], warnings: [isUnsupported(error) ? "Listing backups needs servers of version 0.4.0." : error.message] });
+    else show({ items: [], warnings: [isUnsupported(error) ? "Listing backups needs a Copepod cluster." : error.message] });
   });
 }
 
@@ -162,7 +162,7 @@ function disksPanel(onEnd) {
 
   poll("/copepod/v1/disks?show=consumers", MEASURE_MS, onEnd, (answer, error) => {
     if (answer) element.replaceChildren(h("div.disks", answer.machines.map(machineCard)));
-    else element.replaceChildren(h("p.note", isUnsupported(error) ? "Showing disks needs servers of version 0.4.0." : error.message));
+    else element.replaceChildren(h("p.note", isUnsupported(error) ? "Showing disks needs a Copepod cluster." : error.message));
   });
   return element;
 }
