@@ -38,7 +38,7 @@ pub use uninstall::uninstall;
 
 /// How long to wait for a service to become ready. After that, the service itself goes on trying.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// How long to wait for a connected agent's first check of its network. Agents before 0.5.0 report none.
+/// How long to wait for a connected agent's first check of its network.
 const NETWORK_VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -139,7 +139,7 @@ pub async fn fault(fault: LabCommand) -> CliResult {
         LabCommand::Status if !privileges::is_elevated() && std::fs::File::open(lab.ledger()).is_ok() => {
             faults::status(&lab)
         }
-        // Earlier versions wrote a ledger that only root can read.
+        // An existing ledger may be readable only by root.
         LabCommand::Status => {
             lab.with_privileges("read the local cluster's state", async { faults::status(&lab) }).await
         }
@@ -402,7 +402,7 @@ impl LabMember {
 pub async fn kubeconfig() -> CliResult {
     let lab = Lab::checked_for_use()?;
     if local_context::is_only_access() {
-        // Earlier versions wrote a ledger that only root can read.
+        // An existing ledger may be readable only by root.
         let ledger = Ledger::read(&lab).ok().flatten().unwrap_or_default();
         let servers = ledger.servers(&lab).iter().map(LabMember::endpoint).collect();
 

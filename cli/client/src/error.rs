@@ -168,27 +168,25 @@ pub fn combine_errors(mut failures: Vec<CliError>, n_applied: usize) -> CliResul
     }
 }
 
-/// The error for a request to a path that servers and agents of 0.2.0 lack. `machine` is the subject of the sentence.
-pub fn refused_by_machine(machine: &str, status: &Status) -> CliError {
-    // An agent's refusal is plain text, so it has no reason, unlike that for a node that does not exist.
-    let lacks_path = match status.code() {
-        404 => status.reason() == "Unknown" || foreign_messages::is_unknown_path(status),
-        code => code == 405,
-    };
-    match lacks_path {
-        true => {
-            CliError::new(format!("{machine} runs an older version of Copepod, and needs an upgrade for this command"))
-                .hint("`copepod upgrade status` shows the version of each machine")
-        }
-        false => refused(status),
+/// The error for a refused request to an endpoint that Copepod has and other Kubernetes servers do not.
+pub fn refused_by_endpoint(status: &Status) -> CliError {
+    if status.code() == 404 && foreign_messages::is_unknown_path(status) {
+        return needs_copepod("this command");
     }
+    refused(status)
+}
+
+/// The error for a feature that other Kubernetes clusters do not have.
+pub fn needs_copepod(feature: &str) -> CliError {
+    CliError::new(format!("{feature} needs a Copepod cluster"))
+        .hint("`copepod config current-context` shows which cluster is selected")
 }
 
 /// The error for a refused question about the past.
 pub fn unanswered(status: &Status) -> CliError {
     match foreign_messages::is_unknown_path(status) || status.reason() == "Unknown" && status.code() == 404 {
         true => CliError::new("this server does not support history for this request")
-            .hint("Kubernetes and older versions of Copepod do not record history"),
+            .hint("only Copepod clusters record history"),
         false => refused(status),
     }
 }

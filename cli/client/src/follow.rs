@@ -86,8 +86,6 @@ pub enum Wakeup {
     Change,
     /// Only time has passed.
     Tick,
-    /// Objects were read again, because their watch had been silent for long.
-    Silence,
 }
 
 impl Wait {
@@ -147,7 +145,7 @@ impl Wait {
         let mut wakeup = if timeout_at(deadline, change).await.is_ok() { Wakeup::Change } else { Wakeup::Tick };
 
         for source in watched.iter_mut().filter(|source| source.next_read(interval) <= Instant::now()) {
-            wakeup = if source.changes.is_some() { Wakeup::Silence } else { Wakeup::Change };
+            wakeup = Wakeup::Change;
             self.read(source).await?;
         }
         Ok(wakeup)

@@ -15,7 +15,7 @@ use std::{
 use clap::{Args, Subcommand};
 use copepod_api::{
     Timestamp,
-    backups::{BackupCoverage, BackupScheduleOptions, RESTORES_NAMESPACE},
+    backups::{BackupCoverage, RESTORES_NAMESPACE},
     compose,
 };
 use copepod_archive::{CopyDisk, machine_disk};
@@ -24,7 +24,7 @@ use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
     connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, cluster_level, selector},
+    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, selector},
 };
 use copepod_control_plane::BackupSummary;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -117,10 +117,6 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
 
             let client = connect(global).await?;
             let hook_timeout = backup.options.hook_timeout;
-            if hook_timeout.is_some() {
-                let level = cluster_level(&client).await?;
-                level.require(BackupScheduleOptions::LEVEL, "--hook-timeout").map_err(CliError::new)?;
-            }
             let scope = BackupScope { volumes: selector, has_images: !backup.options.no_images, hook_timeout };
             blocking(move |runtime| back_up(&RemoteCluster::new(&client, runtime), &backup, &scope)).await
         }

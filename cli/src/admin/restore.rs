@@ -4,7 +4,6 @@ mod batch;
 mod choice;
 mod data;
 mod deleted;
-mod direct;
 mod directory;
 mod images;
 mod lost_nodes;
@@ -31,7 +30,6 @@ use copepod_client::{
     connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
     verbs::admin::backups::selector,
-    volumes::volume_operations,
 };
 use copepod_control_plane::RestorePurpose;
 use k8s_openapi::api::core::v1::Namespace;
@@ -74,9 +72,9 @@ pub struct Restore {
     /// has a standby copy that is newer than the backup, the standby is promoted instead
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
-    /// Do not ask for confirmation before overwriting volumes, using backups made by a restored cluster, or deleting
-    /// lost nodes. With `--volumes all` for the entire cluster, every node that has not connected since the cluster
-    /// state was restored counts as lost
+    /// Do not ask for confirmation before overwriting volumes, using backups made by a restored cluster, restoring
+    /// the volumes of one pod from different backups, or deleting lost nodes. With `--volumes all` for the entire
+    /// cluster, every node that has not connected since the cluster state was restored counts as lost
     #[arg(long)]
     yes: bool,
     /// Overwrite volumes that are not empty. The previous files of a local volume are kept for up to a day
@@ -156,19 +154,10 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
         .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
     }
 
-    if discard_old_files {
-        volume_operations::check_supported(&client, "omit --discard-old-files, or upgrade the cluster first").await?;
-    }
-    if in_use && !check {
-        volume_operations::restarts::confirm_old_leader(&client, yes).await?;
-    }
-    let has_operations = volume_operations::is_supported(&client).await?;
-
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
         let volumes = VolumeRestore {
             cluster,
-            has_operations,
             options,
             node,
             namespace: to_namespace,

@@ -131,7 +131,7 @@ impl Installation {
         self.run.join("memory")
     }
 
-    /// The cgroups of the node's pods, below `copepod/`. Agents of earlier versions left no record.
+    /// The cgroups of the node's pods, below `copepod/`. The agent's record may be missing, so its sandboxes are read too.
     fn cgroups(&self) -> BTreeSet<String> {
         let sandboxes = fs::read_dir(self.sandboxes()).into_iter().flatten().flatten();
         let of_sandbox = |directory: PathBuf| {

@@ -43,7 +43,6 @@ pub fn start(lab: &Lab, ledger: &mut Ledger, member: &LabMember, ticket: Option<
     match member.role {
         LabRole::Server => {
             command.args(["server", "--name", &member.name, "--data-dir"]).arg(&member.directory);
-            // Unlike a flag, the variable is ignored by an earlier binary that the server is rolled back to.
             command.env("COPEPOD_CLUSTER_NAME", &lab.name);
             command.args(["--listen", &member.endpoint(), "--advertise", &member.endpoint()]);
             if let Some(ticket) = ticket {

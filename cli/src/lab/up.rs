@@ -240,7 +240,7 @@ fn copy_kubeconfig(lab: &Lab) -> CliResult {
         chown(&path, Some(owner), None).context(path.display())?;
     }
 
-    // The image store of an earlier version may have created these directories for root alone.
+    // These directories may already exist with access for root alone, and the user has to reach the copy.
     for directory in lab.directory().ancestors().take(2) {
         let mode = fs::metadata(directory).context(directory.display())?.mode() | 0o011;
         fs::set_permissions(directory, fs::Permissions::from_mode(mode)).context(directory.display())?;

@@ -46,6 +46,9 @@ API_CHANGE = re.compile(
 # A row of `backup list` that has all volumes.
 COMPLETE_BACKUP = r" (\d+)/\1 "
 
+# Its column TAKEN.
+TIME_TAKEN = r" (\d{4}-\d\d-\d\dT\S+)"
+
 # Without a write for so long, the control plane was away.
 GAP_SECONDS = 10
 
@@ -231,7 +234,7 @@ class Operator:
     def newest_backup(self, pattern: str = "") -> float:
         """Returns the time of the newest backup whose row in `backup list` matches."""
         listed = self.scene.shell.ask([self.scene.programs.tested, "backup", "list", self.scene.repository]).output
-        times = [row.split()[-1] for row in listed.splitlines()[1:] if re.search(pattern, row)]
+        times = [re.findall(TIME_TAKEN, row)[0] for row in listed.splitlines()[1:] if re.search(pattern, row)]
         return max((datetime.fromisoformat(it).timestamp() for it in times), default=0)
 
     def carry_out(self, repair: Repair, machine: Machine) -> None:

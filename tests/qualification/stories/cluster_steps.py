@@ -34,9 +34,11 @@ def restore_state(scene: Scene, turn: Turn) -> None:
         scene.machines.power_off(*servers)
         scene.machines.wipe(first)
         first.program, first.ticket = scene.program, {}
-        if not scene.machines.run_on(first, "restore", scene.repository, seconds=turn.seconds).ok:
+        # The newest backup may be of the cluster that an earlier step has restored.
+        restore = ("restore", scene.repository, "--yes")
+        if not scene.machines.run_on(first, *restore, seconds=turn.seconds).ok:
             scene.machines.wipe(first)
-            if not (outcome := scene.machines.run_on(first, "restore", scene.repository)).ok:
+            if not (outcome := scene.machines.run_on(first, *restore)).ok:
                 scene.violate(4, "the state cannot be restored", outcome.errors)
         scene.go_on_alone(first, scene.newest_state())
     # The next step of the manual.

@@ -92,7 +92,7 @@ def delete_claim(scene: Scene, turn: Turn) -> None:
 
         def take_back() -> bool:
             if not is_back():
-                adoption = scene.admin("volume", "adopt", volume, seconds=45)
+                adoption = scene.admin("volume", "adopt", volume, "--yes", seconds=45)
                 # Only a node that lost its disk excuses that the files are gone.
                 is_destroyed = scene.copies(DATABASE).destructions() and "no node that answers has" in adoption.errors
                 if not adoption.ok and not (

@@ -7,7 +7,7 @@ use copepod_problems::MachineDisks;
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
 };
 
 /// How long a listing of PVCs waits for their sizes.
@@ -21,14 +21,10 @@ pub async fn of_machines(client: &Client, with_consumers: bool) -> CliResult<Vec
     let show = if with_consumers { "consumers" } else { "space" };
     let mut answer = match client.get(&format!("/copepod/v1/disks?show={show}")).await? {
         Ok(answer) => answer,
-        // A server that does not know the path refuses it without details.
-        Err(status) if matches!(status.code(), 403 | 404) && status.details().is_none_or(|it| it.kind.is_none()) => {
-            return Err(CliError::new("the servers do not report disks; this needs a version after 0.3.0"));
-        }
         Err(status) if status.code() == 403 => {
             return Err(CliError::from(status).hint("`copepod get pvc` shows how much your volumes use"));
         }
-        Err(status) => return Err(status.into()),
+        Err(status) => return Err(refused_by_endpoint(&status)),
     };
 
     serde_json::from_value(json::take(&mut answer, "machines")).context("invalid report of the disks")

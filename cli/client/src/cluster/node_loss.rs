@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliResult, ErrorContext, refused_by_endpoint},
     output::plain,
 };
 
@@ -25,13 +25,8 @@ pub async fn latest(client: &Client) -> Option<LossReport> {
 
 /// Rehearses the failure of one node now.
 pub async fn rehearse(client: &Client, node: &str) -> CliResult<NodeLoss> {
-    let answer = match client.get(&format!("{PATH}?name={}", encode(node))).await? {
-        // A server that does not know the path refuses it without details.
-        Err(status) if matches!(status.code(), 403 | 404) && status.details().is_none_or(|it| it.kind.is_none()) => {
-            return Err(CliError::new("the servers do not rehearse failures; this needs a version after 0.3.0"));
-        }
-        answer => answer?,
-    };
+    let answer = client.get(&format!("{PATH}?name={}", encode(node))).await?;
+    let answer = answer.map_err(|status| refused_by_endpoint(&status))?;
 
     // The report leaves out a node on which the user may read nothing.
     let mut report: LossReport = serde_json::from_value(answer).context("invalid report of the rehearsal")?;

@@ -78,9 +78,9 @@ pub async fn server_status(client: &Client) -> CliResult<Value> {
     Ok(client.get(SERVER_STATUS_PATH).await??)
 }
 
-/// Returns in one word why a server is not ready. Version 0.2.0 reports only a full disk.
+/// Returns in one word why a server is not ready.
 pub fn stall(status: &Value) -> Option<&str> {
-    status["stall"]["name"].as_str().or_else(|| status["diskFull"].is_string().then_some("disk-full"))
+    status["stall"]["name"].as_str()
 }
 
 /// Asks through the other known addresses too if necessary, because the first server may be the one that is cut off.

@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Identifies a cluster for people. Names need not be unique, so it is displayed with the address.
 #[derive(Clone, Debug)]
 pub struct ClusterIdentity {
-    /// `None` for Kubernetes, and for Copepod up to version 0.3.0.
+    /// `None` for Kubernetes, and if the name cannot be read.
     pub name: Option<String>,
     /// The UID of the ConfigMap, which stays the same when the cluster's name, address or CA changes.
     pub uid: Option<String>,

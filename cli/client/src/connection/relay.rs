@@ -26,15 +26,11 @@ pub(super) enum ServerLink {
 struct ReachedServer {
     name: String,
     members: Vec<Member>,
-    /// Servers up to 0.3.0 do not relay.
-    #[serde(default)]
-    relays: bool,
 }
 
 #[derive(Deserialize)]
 struct Member {
     name: String,
-    address: String,
 }
 
 impl Client {
@@ -76,17 +72,12 @@ impl Client {
             return Ok(ServerLink::Http(connection));
         }
 
-        let Some(member) = reached.members.iter().find(|member| member.name == name) else {
+        if reached.members.iter().all(|member| member.name != name) {
             return Err(
                 CliError::new(format!("server {name:?} not found")).hint("`copepod server list` shows the names")
             );
-        };
-        let stream = if reached.relays {
-            self.relay(connection, name).await?
-        } else {
-            self.at(&member.address)?.dial_address().await?
-        };
-        Ok(ServerLink::Unused(stream))
+        }
+        Ok(ServerLink::Unused(self.relay(connection, name).await?))
     }
 
     async fn relay(&self, mut connection: KeepAliveConnection, name: &str) -> CliResult<Box<dyn Stream>> {

@@ -1,6 +1,5 @@
 //! `copepod drain`: shows what a drain would do, asks the leader's drain controller for it, and reports its progress.
 
-mod earlier_servers;
 pub mod evacuation;
 mod follow;
 pub mod preview;
@@ -74,9 +73,6 @@ pub struct Drain {
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "true", default_missing_value = "true")]
     ignore_daemonsets: bool,
-    /// Fail if a replacement pod cannot start before the old pod stops. Replacements start first even without this flag
-    #[arg(long, hide = true)]
-    surge: bool,
     /// Ignored; accepted for compatibility with kubectl
     #[arg(long, hide = true)]
     chunk_size: Option<u64>,
@@ -99,8 +95,8 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     let nodes = drain.find_nodes(client).await?;
     let running = RunningDrains::of(&nodes)?;
 
-    let has_guards = drain.dry_run || drain.surge || !drain.ignore_daemonsets;
-    if !has_guards && running.fulfil(&request) && has_drain_controller(client).await? {
+    let has_guards = drain.dry_run || !drain.ignore_daemonsets;
+    if !has_guards && running.fulfil(&request) {
         eprintln!("following the drain that is already in progress; for a new plan, uncordon and drain again");
         return follow::until_drained(client, &running.names, &request, BTreeMap::new()).await;
     }
@@ -116,29 +112,18 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
         return Err(CliError::new(message).hint("pass --ignore-daemonsets to leave them on the node"));
     }
 
-    let forecast = match has_drain_controller(client).await? {
-        true => DrainForecast::of(&scope.forecast(client, &request).await?)?,
-        false => None,
-    };
-    let Some(forecast) = forecast else {
-        scope.warn(client, None).await;
-        return earlier_servers::drain(client, &drain, &scope).await;
-    };
-
+    let forecast = DrainForecast::of(&scope.forecast(client, &request).await?)?;
     client.cluster().await.print_plan_heading();
     for line in scope.moves.iter().map(volume_moves::describe).chain(forecast.lines(&request)) {
         eprintln!("{line}");
     }
     forecast.check()?;
-    if drain.surge {
-        forecast.check_surges()?;
-    }
 
     forecast.check_lines().iter().for_each(|line| eprintln!("{line}"));
     if forecast.leaves_volumes() && !drain.move_volumes {
         eprintln!("hint: --move-volumes moves local volumes to other nodes first");
     }
-    scope.warn(client, Some(&forecast)).await;
+    scope.warn(client).await;
 
     if let Some(outages) = forecast.outages() {
         eprintln!("warning: {outages}");
@@ -158,15 +143,10 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     follow::until_drained(client, &scope.names(), &request, forecast.moves()).await
 }
 
-/// Applies the default of `--timeout`. Scripts rely on a drain that waits as long as it takes, for example while a
-/// database rebuilds a replica.
+/// Applies the default of `--timeout`. In a script, a drain waits as long as it takes, as with kubectl, for example
+/// while a database rebuilds a replica.
 fn effective_timeout(seconds: Option<u64>, is_terminal: bool) -> Option<u64> {
     if is_terminal { seconds } else { seconds.or(Some(0)) }
-}
-
-/// Whether the leader carries out drain requests. Versions before 0.4.0 ignore them.
-async fn has_drain_controller(client: &Client) -> CliResult<bool> {
-    Ok(client.limits().await?.is_some_and(|limits| limits.drains_nodes))
 }
 
 /// Cordons all nodes and starts their drains in one transaction, so that no pod moves from one of them to another.

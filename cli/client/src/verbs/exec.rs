@@ -5,7 +5,7 @@ mod input;
 use std::{fs::File, io::IsTerminal};
 
 use clap::Args;
-use copepod_api::{ClusterLevel, compose::EXEC_AS_COMMAND, percent_encoding::encode};
+use copepod_api::{compose::EXEC_AS_COMMAND, percent_encoding::encode};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 
@@ -18,7 +18,7 @@ use crate::{
             terminal::{self, RawMode},
         },
     },
-    error::{CliError, CliResult, foreign_messages},
+    error::{CliError, CliResult, foreign_messages, needs_copepod},
     os::stream_output,
 };
 
@@ -97,9 +97,8 @@ pub async fn exec(mut exec: ExecArgs, client: &Client, namespace: &str) -> CliRe
 
     let mut words = Vec::new();
     if let Some(user) = &exec.user {
-        if client.limits().await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
-            return Err(CliError::new("--user needs a Copepod cluster of level 4")
-                .hint("finish the upgrade of the cluster, or use `su` in the container"));
+        if client.limits().await?.is_none() {
+            return Err(needs_copepod("--user").hint("use `su` in the container"));
         }
         words.extend([EXEC_AS_COMMAND, user.as_str()]);
     }
@@ -112,7 +111,7 @@ pub async fn exec(mut exec: ExecArgs, client: &Client, namespace: &str) -> CliRe
             return error;
         }
         CliError::new(format!("pod {pod} was started by a version of Copepod that does not support --user"))
-            .hint("upgrade its node if necessary, and replace the pod with `copepod restart`")
+            .hint("replace the pod with `copepod restart`")
     })?;
     if code != 0 {
         if !exec.streams.quiet {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use copepod_api::{
-    ClusterLevel,
     compose::HEALTHY,
     json::{at, find_number, has, set_field, text_at},
     stops,
@@ -20,7 +19,7 @@ use super::{
 };
 use crate::{
     connection::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, needs_copepod},
     flags::duration,
     follow::{Wait, Watched},
     output::with_progress,
@@ -28,9 +27,6 @@ use crate::{
 
 /// How often a patch is repeated because the workload changed in between.
 const CONFLICTS_MAX: usize = 20;
-
-/// The annotation that the console of version 0.3.0 wrote instead of `stops::STOPPED`.
-const STOPPED_IN_CONSOLE: &str = "copepod.io/stopped-from";
 
 #[derive(Args)]
 pub struct LifecycleArgs {
@@ -46,9 +42,8 @@ pub struct LifecycleArgs {
 
 pub async fn stop(args: LifecycleArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.keeping_connections();
-    if client.limits().await?.is_none_or(|limits| limits.level < ClusterLevel::FOUR) {
-        return Err(CliError::new("`copepod stop` needs a Copepod cluster of level 4")
-            .hint("finish the upgrade of the cluster, or use `copepod scale --replicas 0`"));
+    if client.limits().await?.is_none() {
+        return Err(needs_copepod("`copepod stop`").hint("use `copepod scale --replicas 0`"));
     }
 
     let command = Lifecycle { args, client, namespace };
@@ -118,32 +113,14 @@ pub async fn restart(args: LifecycleArgs, client: &Client, namespace: &str) -> C
 /// Returns no patch for a workload that is stopped, so that its recorded size stays, or for a CronJob that was suspended
 /// in another way, so that starting the project does not resume it.
 fn stop_patch(workload: &Value) -> Option<Value> {
-    let is_stopped = stops::is_stopped(&with_current_annotation(workload));
-    (!is_stopped && *at(workload, "spec.suspend") != true).then(|| stops::stop_patch(workload))
+    (!stops::is_stopped(workload) && *at(workload, "spec.suspend") != true).then(|| stops::stop_patch(workload))
 }
 
 /// Starting a project reverts only its stop. A service that is named also starts if it was scaled to zero or suspended.
 fn start_patch(workload: &Value, is_named: bool) -> Option<Value> {
     let is_idle = *at(workload, "spec.replicas") == 0 || *at(workload, "spec.suspend") == true;
-    let workload = with_current_annotation(workload);
-    let needs_start = stops::is_stopped(&workload) || is_named && is_idle;
-    if !needs_start {
-        return None;
-    }
-
-    let mut patch = stops::start_patch(&workload, u32::from(is_named));
-    set_field(&mut patch, ["metadata", "annotations", STOPPED_IN_CONSOLE], Value::Null);
-    Some(patch)
-}
-
-/// Returns a workload with its stop recorded in `stops::STOPPED`, even if the old console has stopped it.
-fn with_current_annotation(workload: &Value) -> Value {
-    let annotations = at(workload, "metadata.annotations");
-    let mut current = workload.clone();
-    if let Some(record) = annotations.get(stops::STOPPED).or(annotations.get(STOPPED_IN_CONSOLE)) {
-        set_field(&mut current, ["metadata", "annotations", stops::STOPPED], record.clone());
-    }
-    current
+    let needs_start = stops::is_stopped(workload) || is_named && is_idle;
+    needs_start.then(|| stops::start_patch(workload, u32::from(is_named)))
 }
 
 struct Lifecycle<'a> {
@@ -326,15 +303,6 @@ mod tests {
             assert_eq!(stop_patch(&stopped), None);
             assert_eq!(merge(stopped.clone(), &start_patch(&stopped, false).unwrap()), original);
         }
-    }
-
-    #[test]
-    fn a_service_that_the_old_console_has_stopped_gets_its_replicas_back() {
-        let stopped = json!({"metadata": {"annotations": {STOPPED_IN_CONSOLE: "3"}}, "spec": {"replicas": 0}});
-        assert_eq!(stop_patch(&stopped), None);
-
-        let started = merge(stopped.clone(), &start_patch(&stopped, false).unwrap());
-        assert_eq!(started, json!({"metadata": {"annotations": {}}, "spec": {"replicas": 3}}));
     }
 
     #[test]

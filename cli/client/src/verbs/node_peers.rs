@@ -13,7 +13,7 @@ use crate::{
 /// The node probes its peers for some seconds before it answers.
 const ANSWER_MAX: Duration = Duration::from_secs(15);
 
-/// `None` if the node has an older agent, or the user may not read `nodes/proxy`.
+/// Returns `None` if the request is refused, for example because the user may not read `nodes/proxy`.
 pub async fn fetch(client: &Client, node: &str) -> Option<Value> {
     let path = format!("/api/v1/nodes/{}/proxy/network/peers", encode(node));
     match tokio::time::timeout(ANSWER_MAX, client.get(&path)).await {

@@ -21,10 +21,7 @@ use crate::{
     connection::{Client, ClusterIdentity},
     deploy::{
         self, ApplyOptions, gather, secret_fields, seed,
-        send::{
-            CheckedParts, MANAGER, Transactions, forecast, kinds_of, one_by_one, print_warnings,
-            volumes::DeletedVolumes,
-        },
+        send::{CheckedParts, Transactions, forecast, kinds_of, one_by_one, print_warnings, volumes::DeletedVolumes},
     },
     error::{CliResult, refused},
     manifests::{self, refusal_of, sources::ManifestSources},
@@ -192,10 +189,6 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     objects.extend(scope.pods.iter().map(deletion));
     let mut forecast = scope.forecast(client, &request).await?;
     let drain = DrainForecast::of(&forecast)?;
-    if drain.is_none() {
-        // A server without a drain controller can only forecast the deletion of the pods.
-        forecast = forecast::ask(client, json!({"manager": MANAGER, "objects": objects}).to_string()).await??;
-    }
 
     let changes = json::find_mut(&mut forecast, "changes").and_then(Value::as_array_mut).into_iter().flatten();
     for node in changes.filter(|change| change["plural"] == "nodes") {
@@ -204,7 +197,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     set_field(&mut forecast, ["volumeMoves"], json!(moves));
 
     if plan.output.is_none() {
-        drain.iter().flat_map(|drain| drain.lines(&request)).for_each(|line| println!("{line}"));
+        drain.lines(&request).iter().for_each(|line| println!("{line}"));
         for line in moves.iter().map(volume_moves::describe) {
             println!("{}{line}", if plan.move_volumes { "" } else { "with --move-volumes, " });
         }
@@ -215,16 +208,16 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     }
     print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[], false);
     if plan.output.is_none() {
-        drain.iter().flat_map(DrainForecast::check_lines).for_each(|line| println!("{line}"));
+        drain.check_lines().iter().for_each(|line| println!("{line}"));
     }
 
-    scope.warn(client, drain.as_ref()).await;
+    scope.warn(client).await;
     for loss in EvictionLoss::ALL {
         if let Some(message) = loss.describe(&scope.pods) {
             eprintln!("warning: {message}; the drain requires {}", loss.flag());
         }
     }
-    if let Some(Err(error)) = drain.as_ref().map(DrainForecast::check) {
+    if let Err(error) = drain.check() {
         eprintln!("warning: the drain would fail: {}", plain(&error.message));
     }
     volume_moves::check(&scope.moves)

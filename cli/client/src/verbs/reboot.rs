@@ -7,7 +7,6 @@ use copepod_api::{
     Timestamp,
     reboots::{PATH, RebootCommand, RebootOutcome, RebootPhase, RebootPlan, RebootRequest, RollingReboot},
 };
-use copepod_problems::CheckedRebootPlan;
 use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -19,7 +18,7 @@ use crate::{
     flags,
     follow::Wait,
     output::{plain, text},
-    verbs::drain::{AcceptedLosses, preview::UNCHECKED},
+    verbs::drain::AcceptedLosses,
 };
 
 /// How long a server may take to respond. A machine that goes down may not close its connections.
@@ -73,11 +72,7 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
         return follow(client, running).await;
     }
 
-    let CheckedRebootPlan { mut plan, is_checked } = call(client, RebootCommand::Plan(request)).await?;
-    if !is_checked {
-        plan.warnings.push(UNCHECKED.to_owned());
-    }
-
+    let plan: RebootPlan = call(client, RebootCommand::Plan(request)).await?;
     print_plan(client, &plan).await;
     if args.dry_run {
         plan.request.nodes.iter().for_each(|name| println!("node/{name} rebooted (dry run)"));
@@ -213,10 +208,6 @@ async fn send<T: DeserializeOwned>(client: &Client, command: Option<&RebootComma
     };
 
     match response.map_err(|_| CliError::new("the server does not respond").caused_by(FailureCause::Unavailable))?? {
-        Err(status) if status.code() == 404 => {
-            let error = CliError::new("`copepod reboot` needs servers of version 0.4.0 or later");
-            Err(error.hint("upgrade the cluster with `copepod upgrade`"))
-        }
         Err(status) if status.code() == 409 => Err(CliError::new(plain(status.message())).hint("nothing was changed")),
         answer => serde_json::from_value(answer?).context("the server's response"),
     }

@@ -25,7 +25,7 @@ use serde_json::Value;
 pub use self::redactor::Redactor;
 use crate::{
     connection::{Client, Global, connect},
-    error::{CliError, CliResult, ErrorContext, refused_by_machine},
+    error::{CliError, CliResult, ErrorContext},
     output::{list, table, text, with_progress},
 };
 
@@ -144,7 +144,7 @@ impl Report {
         }
         let asked = stream::iter(machines).map(async |(directory, client, path)| {
             let files = async {
-                let answer = client.get(&path).await?.map_err(|status| refused_by_machine("it", &status))?;
+                let answer = client.get(&path).await??;
                 serde_json::from_value(answer).context("its answer")
             };
             (directory, in_time::<ReportFiles>(files).await)

@@ -8,13 +8,13 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::{Status, Timestamp, json::set_field, percent_encoding::encode};
+use copepod_api::{Timestamp, json::set_field, percent_encoding::encode};
 use copepod_problems::{StatusOverview, StatusVerdict};
 use serde_json::json;
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     follow::Wait,
     output::say,
     width,
@@ -69,33 +69,22 @@ fn exit_result(verdict: StatusVerdict) -> CliResult {
 /// Asks for the overview until it has a verdict, or `CHECKS_TIMEOUT` has passed.
 async fn fetch_checked(client: &Client, namespace: Option<&str>) -> CliResult<StatusOverview> {
     let mut wait = Wait::new(client, "the status").timeout(CHECKS_TIMEOUT);
-    let mut overview = fetch(client, namespace).await?.ok_or_else(unsupported)?;
+    let mut overview = fetch(client, namespace).await?;
     if overview.verdict == StatusVerdict::Unknown && io::stderr().is_terminal() {
         eprintln!("waiting up to {} s for missing checks", CHECKS_TIMEOUT.as_secs());
     }
 
     while overview.verdict == StatusVerdict::Unknown && !wait.is_late() {
-        overview = wait.poll_slowly(async |server| fetch(server, namespace).await).await?.ok_or_else(unsupported)?;
+        overview = wait.poll_slowly(async |server| fetch(server, namespace).await).await?;
     }
     Ok(overview)
 }
 
-/// Asks for the overview of one namespace, or of all. Returns `None` if the server is older than version 0.4.0.
-pub(super) async fn fetch(client: &Client, namespace: Option<&str>) -> CliResult<Option<StatusOverview>> {
-    match client.get(&format!("/copepod/v1/status?namespace={}", encode(namespace.unwrap_or_default()))).await? {
-        Err(status) if is_unknown_path(&status) => Ok(None),
-        answer => serde_json::from_value(answer?).context("failed to read the status; upgrade this client"),
-    }
-}
-
-/// Returns whether a server refuses an endpoint itself. A refusal that concerns an object has the object's name.
-pub(super) fn is_unknown_path(status: &Status) -> bool {
-    matches!(status.code(), 403 | 404) && status.details().is_none_or(|details| details.name.is_none())
-}
-
-pub(super) fn unsupported() -> CliError {
-    CliError::new("an overview of problems needs servers of Copepod 0.4.0 or later")
-        .hint("until you upgrade, use `copepod alerts` and `copepod get pods -A`")
+/// Asks for the overview of one namespace, or of all.
+pub(super) async fn fetch(client: &Client, namespace: Option<&str>) -> CliResult<StatusOverview> {
+    let answer = client.get(&format!("/copepod/v1/status?namespace={}", encode(namespace.unwrap_or_default()))).await?;
+    let answer = answer.map_err(|status| refused_by_endpoint(&status))?;
+    serde_json::from_value(answer).context("failed to read the status; upgrade this client")
 }
 
 /// Prints all problems in full, for `copepod why`.

@@ -32,8 +32,8 @@ const TIMEOUT_SECONDS_MIN: u32 = 10;
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 #[command(after_help = "Examples:
-  copepod upgrade copepod_0.4.0_amd64.tar.gz --dry-run
-  copepod upgrade copepod_0.4.0_amd64.tar.gz copepod_0.4.0_arm64.tar.gz
+  copepod upgrade copepod_0.6.0_amd64.tar.gz --dry-run
+  copepod upgrade copepod_0.6.0_amd64.tar.gz copepod_0.6.0_arm64.tar.gz
   copepod upgrade --hold /usr/bin/copepod")]
 pub struct UpgradeArgs {
     #[command(subcommand)]

@@ -160,10 +160,6 @@ async fn move_volumes(args: VolumeMoveArgs, client: &Client, namespace: &str) ->
 
 /// Finds an unfinished move that does what the request asks for.
 async fn running_move(client: &Client, request: &MoveRequest) -> CliResult<Option<StoredOperation>> {
-    if !volume_operations::is_supported(client).await? {
-        return Ok(None);
-    }
-
     let operations = volume_operations::unfinished(client, &request.namespace).await?;
     Ok(operations.into_iter().find(|operation| {
         operation.spec.source == OperationSource::Live

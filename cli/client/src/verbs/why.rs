@@ -11,8 +11,8 @@ use crate::{
         targets::{self, label},
     },
     connection::Client,
-    error::{CliError, CliResult, ErrorContext, FailureCause},
-    output::{list, say, text},
+    error::{CliError, CliResult, ErrorContext, FailureCause, refused_by_endpoint},
+    output::say,
 };
 
 #[derive(Args)]
@@ -46,7 +46,7 @@ async fn find_application(
     namespace: Option<&str>,
     name: &str,
 ) -> CliResult<Option<ApplicationOverview>> {
-    let Ok(Some(overview)) = status::fetch(client, namespace).await else { return Ok(None) };
+    let Ok(overview) = status::fetch(client, namespace).await else { return Ok(None) };
     let mut found = overview.applications;
     found.retain(|application| application.name == name);
     if let Some(index) = found.iter().position(|application| application.namespace == client.namespace()) {
@@ -94,15 +94,11 @@ fn query(kind: &Kind, namespace: &str, name: &str) -> String {
 
 async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind, name: String) -> CliResult {
     let is_namespace = kind.group.is_empty() && &*kind.plural == "namespaces";
-    let overview = if is_namespace { status::fetch(client, Some(&name)).await? } else { None };
+    let overview = if is_namespace { Some(status::fetch(client, Some(&name)).await?) } else { None };
 
     let query = query(kind, namespace, &name);
-    let mut answer = match client.get(&format!("/copepod/v1/diagnosis?{query}")).await? {
-        Err(refusal) if status::is_unknown_path(&refusal) => {
-            return print_reasons_of_old_server(client, &query).await;
-        }
-        answer => answer?,
-    };
+    let answer = client.get(&format!("/copepod/v1/diagnosis?{query}")).await?;
+    let mut answer = answer.map_err(|status| refused_by_endpoint(&status))?;
     if why.output.is_some() {
         if let Some(overview) = &overview {
             json::set_field(&mut answer, ["status"], serde_json::json!(overview));
@@ -126,7 +122,6 @@ async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind
         present.iter().all(|finding| finding.cause == Cause::Remark) && peers["problem"].is_null() && loops.is_empty();
     match &overview {
         Some(overview) if is_healthy || !overview.problems.is_empty() => status::print_problems(overview),
-        None if is_namespace => say!("this server does not check the contents of a namespace; see `copepod alerts`"),
         None if is_healthy => say!("{} has no known problem now", label(kind, &name)),
         _ => (),
     }
@@ -154,7 +149,7 @@ async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind
 }
 
 async fn list_problems(client: &Client, namespace: Option<&str>, is_json: bool) -> CliResult {
-    let overview = status::fetch(client, namespace).await?.ok_or_else(status::unsupported)?;
+    let overview = status::fetch(client, namespace).await?;
     if is_json {
         println!("{:#}", serde_json::json!(overview));
     } else {
@@ -170,17 +165,4 @@ async fn print_log(client: &Client, finding: &Finding) {
     let Some(lines) = log_excerpt::read(client, &pod.namespace, &pod.name, container, previous).await else { return };
     say!("  {}", if lines.is_empty() { "the log is empty" } else { "last log lines:" });
     lines.iter().for_each(|line| say!("    {line}"));
-}
-
-/// Version 0.1.0 tells administrators the reasons of its controllers.
-async fn print_reasons_of_old_server(client: &Client, query: &str) -> CliResult {
-    let answer = client.get(&format!("/copepod/v1/why?{query}")).await?.map_err(|status| {
-        CliError::from(status).hint("`copepod why` needs a server of Copepod 0.2.0 or later; try `copepod describe`")
-    })?;
-    for (who, reasons) in answer["reasons"].as_object().into_iter().flatten() {
-        say!("{who}:");
-        list(reasons).iter().for_each(|reason| say!("  {}", text(reason)));
-    }
-    say!("this server is older than 0.2.0 and does not diagnose containers; see `copepod describe`");
-    Ok(())
 }

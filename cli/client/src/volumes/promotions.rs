@@ -12,14 +12,13 @@ use crate::{
     connection::Client,
     error::{CliError, CliResult, ErrorContext},
     output::{plain, with_progress},
-    volumes::{volume_moves, volume_operations},
+    volumes::volume_operations,
 };
 
 pub async fn plan(client: &Client, request: &PromotionRequest) -> CliResult<Vec<PlannedPromotion>> {
     let asked = volume_operations::query(client, "/copepod/v1/volume-promotions/plan", json!(request));
     match with_progress(|| "looking for standbys and backups".to_owned(), asked).await? {
         Ok(plans) => serde_json::from_value(plans).context("the server's plan"),
-        Err(status) if status.code() == 404 => Err(CliError::new("the leader cannot promote volumes; upgrade it")),
         Err(status) if status.code() == 409 => Err(CliError::new(status.message())),
         Err(status) => Err(status.into()),
     }
@@ -41,18 +40,8 @@ pub fn print(planned: &PlannedPromotion) {
 
 pub async fn carry_out(client: &Client, planned: &PlannedPromotion) -> CliResult {
     let label = planned.label();
-    if volume_operations::is_supported(client).await? {
-        let Some(spec) = OperationSpec::of_promotion(planned) else {
-            return Err(CliError::new(format!("{label} has neither a standby nor a backup")));
-        };
-        return volume_operations::run(client, &planned.namespace, &spec, &label).await;
-    }
-
-    // A leader of 0.3.0 promotes the volumes within this request.
-    match volume_moves::follow(client, "/copepod/v1/volume-promotions", &json!(planned), &label).await? {
-        Some(Ok(())) => Ok(()),
-        Some(Err(why)) => Err(CliError::new(format!("failed to promote {label}: {why}"))),
-        None => Err(CliError::new(format!("lost the connection to the leader while promoting {label}"))
-            .hint(format!("if `copepod volume list` still shows it on {}, run the command again", planned.from))),
-    }
+    let Some(spec) = OperationSpec::of_promotion(planned) else {
+        return Err(CliError::new(format!("{label} has neither a standby nor a backup")));
+    };
+    volume_operations::run(client, &planned.namespace, &spec, &label).await
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use copepod_api::{
-    Status, Timestamp,
+    Timestamp,
     backups::{ClaimBackup, VolumeBackupList, VolumeBackupQuery, VolumeBackupRoute},
     time::rfc3339,
     volume_moves::size_for_people,
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 pub use self::download::{download_to_directory, download_to_stdout};
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, ErrorContext, refused_by_machine},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     flags::moments,
     output::{counted, plain, with_progress},
 };
@@ -73,7 +73,8 @@ pub async fn ask<T: DeserializeOwned>(
 ) -> CliResult<T> {
     let url = query.url(route);
     let answer = with_progress(|| "the leader is reading the backups".to_owned(), client.get(&url)).await?;
-    serde_json::from_value(answer.map_err(|status| refusal(&status))?).context("the server's answer about backups")
+    serde_json::from_value(answer.map_err(|status| refused_by_endpoint(&status))?)
+        .context("the server's answer about backups")
 }
 
 /// Returns the query for a path in this copy.
@@ -113,8 +114,4 @@ pub async fn summary(client: &Client, namespace: &str, claim: &str, uid: &str) -
     }
     lines.extend(list.problems());
     Ok(lines)
-}
-
-fn refusal(status: &Status) -> CliError {
-    refused_by_machine("the server", status)
 }

@@ -1,11 +1,9 @@
-//! Asks the leader to plan moves of local volumes and to carry them out, and prints what it reports.
+//! Asks the leader to plan moves of local volumes and to carry them out.
 
-use std::time::{Duration, Instant};
-
-use copepod_api::volume_moves::{MoveReport, MoveRequest, PlannedMove, size_for_people};
-use copepod_api::{FromJson, Status, persistent_volumes, volume_operations::OperationSpec};
+use copepod_api::volume_moves::{MoveRequest, PlannedMove, size_for_people};
+use copepod_api::{FromJson, persistent_volumes, volume_operations::OperationSpec};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     connection::Client,
@@ -14,23 +12,10 @@ use crate::{
     volumes::volume_operations,
 };
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The leader says something every two seconds. One that has lost power closes no connection.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-
 pub async fn plan(client: &Client, request: &MoveRequest) -> CliResult<Vec<PlannedMove>> {
     let asked = volume_operations::query(client, "/copepod/v1/volume-moves/plan", json!(request));
-    let moves = with_progress(|| "the nodes are measuring the volumes".to_owned(), asked).await?.map_err(refusal)?;
-    serde_json::from_value(moves).context("the server's plan")
-}
-
-fn refusal(status: Status) -> CliError {
-    match status.code() {
-        409 => CliError::new(status.message()),
-        404 => CliError::new("the leader cannot move volumes; upgrade it"),
-        _ => status.into(),
-    }
+    let moves = with_progress(|| "the nodes are measuring the volumes".to_owned(), asked).await?;
+    serde_json::from_value(moves.map_err(volume_operations::refusal)?).context("the server's plan")
 }
 
 /// The local data on these nodes that no move takes along and no backup holds, each with its node.
@@ -76,49 +61,6 @@ pub fn check(moves: &[PlannedMove]) -> CliResult {
 }
 
 pub async fn carry_out(client: &Client, planned: &PlannedMove) -> CliResult {
-    let label = planned.label();
-    if volume_operations::is_supported(client).await? {
-        let spec = OperationSpec::of_move(&planned.request());
-        return volume_operations::run(client, &planned.namespace, &spec, &label).await;
-    }
-
-    // A leader of 0.3.0 or earlier moves the volumes for as long as this request lasts.
-    let PlannedMove { from, to, .. } = planned;
-    let request = json!(planned.request());
-    match follow(client, "/copepod/v1/volume-moves", &request, &label).await? {
-        Some(Ok(())) => Ok(()),
-        Some(Err(why)) => Err(CliError::new(format!("failed to move {label}: {why}"))),
-        None => Err(CliError::new(format!("lost the connection to the leader while moving {label}")).hint(format!(
-            "the data is whole on {from} or on {to}, and its pods start there; `copepod volume list` tells which"
-        ))),
-    }
-}
-
-/// Sends the leader a request, and prints its reports after `label`. Returns how it has ended, or `None` if the
-/// connection broke before that.
-pub async fn follow(
-    client: &Client,
-    path: &str,
-    request: &Value,
-    label: &str,
-) -> CliResult<Option<Result<(), String>>> {
-    let leader = volume_operations::server(client).await?;
-    let mut reports = leader.post_stream(path, request).await?.map_err(refusal)?;
-    let mut shown = Instant::now();
-    while let Ok(Some(line)) = tokio::time::timeout(SILENCE_MAX, reports.line()).await
-        && let Ok(report) = serde_json::from_slice::<MoveReport>(&line)
-    {
-        match report {
-            MoveReport::Alive => continue,
-            MoveReport::Progress(_) if shown.elapsed() < PROGRESS_INTERVAL => continue,
-            MoveReport::Progress(line) | MoveReport::Step(line) => eprintln!("{label}: {}", plain(&line)),
-            MoveReport::Done(line) => {
-                println!("{label} {}", plain(&line));
-                return Ok(Some(Ok(())));
-            }
-            MoveReport::Failed(why) => return Ok(Some(Err(why))),
-        }
-        shown = Instant::now();
-    }
-    Ok(None)
+    let spec = OperationSpec::of_move(&planned.request());
+    volume_operations::run(client, &planned.namespace, &spec, &planned.label()).await
 }

@@ -18,11 +18,10 @@ use copepod_api::{
 use serde_json::{Value, json};
 
 use self::interruption::Interruption;
-pub use self::watch::{OperationWatch, is_supported};
+pub use self::watch::OperationWatch;
 use crate::{
-    cluster::quorum::server_status,
     connection::{Client, ObjectResult},
-    error::{CliError, CliResult, ErrorContext, FailureCause, unless_forbidden},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
     follow::{ProgressLine, Wait},
     output::{plain, with_progress},
 };
@@ -34,28 +33,9 @@ const QUERY_PATIENCE: Duration = Duration::from_secs(10);
 const MAY_CONTINUE: &str =
     "the operation may continue; check `copepod get volumeoperations`, or cancel it with `copepod volume cancel PVC`";
 
-/// Fails if the leader is of a version without stored operations. `advice` says what to do instead.
-pub async fn check_supported(client: &Client, advice: &str) -> CliResult {
-    if is_supported(client).await? {
-        return Ok(());
-    }
-    Err(CliError::new("the leader runs Copepod 0.3.0 or earlier; nothing was changed").hint(advice))
-}
-
-/// Returns the client for requests about volumes. Servers up to 0.3.0 neither forward them nor accept forwarded ones.
-/// With such a server, it is a client for the leader, unless the user may not ask which server that is.
-pub async fn server(client: &Client) -> CliResult<Client> {
-    let Some(status) = unless_forbidden(server_status(client).await)? else { return Ok(client.clone()) };
-
-    if status["relays"] == true && (status["leading"] == true || is_supported(client).await?) {
-        return Ok(client.clone());
-    }
-    client.leader().await
-}
-
 /// Sends the leader a request about volumes that changes nothing. If the leader changes, the new one is asked.
 pub async fn query(client: &Client, path: &str, request: Value) -> CliResult<ObjectResult> {
-    let attempt = async |server: &Client| match post(server, path, &request).await {
+    let attempt = async |server: &Client| match server.post(path, &request).await {
         Ok(Err(status)) if matches!(status.code(), 503 | 504) => Err(status.into()),
         // Without a connection to any server, there is no election to wait for.
         response => response.map_err(|error| error.caused_by(None)),
@@ -116,16 +96,13 @@ async fn submit(client: &Client, namespace: &str, spec: &OperationSpec, dry_run:
     let response = if dry_run {
         query(client, START_OPERATION_PATH, json!(request)).await?
     } else {
-        post(client, START_OPERATION_PATH, &json!(request)).await?
+        client.post(START_OPERATION_PATH, &json!(request)).await?
     };
     serde_json::from_value(response.map_err(refusal)?).context("the server's response")
 }
 
-async fn post(client: &Client, path: &str, request: &Value) -> CliResult<ObjectResult> {
-    server(client).await?.post(path, request).await
-}
-
-fn refusal(status: Status) -> CliError {
+/// Returns the error for a refused request about volumes. The message of a conflict needs no reason after it.
+pub fn refusal(status: Status) -> CliError {
     if status.code() == 409 { CliError::new(status.message()) } else { status.into() }
 }
 

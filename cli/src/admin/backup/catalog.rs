@@ -95,14 +95,11 @@ pub fn list(wanted: &BackupListArgs, place: &Path, runtime: Handle) -> CliResult
 
 fn print_backups(catalog: &BackupCatalog) {
     let width = catalog.manifests.iter().map(|manifest| manifest.selector.len()).fold(8, usize::max);
-    let is_terminal = io::stdout().is_terminal();
     let row = |[id, by, volumes, data, selector, taken, claims]: [&str; 7]| {
-        // Scripts count on the positions of the other columns.
-        let rest = if is_terminal { format!("{taken:<22}{claims}") } else { format!("{claims}  {taken}") };
-        println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector:<width$}  {rest}");
+        println!("{id:<28}{by:<15} {volumes:<10}{data:<12}{selector:<width$}  {taken:<22}{claims}");
     };
     row(["ID", "SCHEDULE", "VOLUMES", "DATA", "SELECTOR", "TAKEN", "CLAIMS"]);
-    let n_names = if is_terminal { NAMES_MAX } else { usize::MAX };
+    let n_names = if io::stdout().is_terminal() { NAMES_MAX } else { usize::MAX };
     for manifest in catalog.manifests.iter().rev() {
         let volumes = format!("{}/{}", manifest.copies().filter(|it| it.is_good()).count(), manifest.copies().count());
         let data = size_for_people(manifest.volumes().map(|volume| volume.totals.n_bytes).sum());

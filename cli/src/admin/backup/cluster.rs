@@ -9,7 +9,6 @@ use copepod_client::{
     connection::{Client, liveness::while_running, streams::ChunkReader},
     deploy::image::upload::ImageUpload,
     error::{CliError, CliResult, refused},
-    volumes::volume_operations,
 };
 use copepod_control_plane::{BackupError, BackupSummary, VOLUME_PROTOCOL, VolumeRequest};
 use futures::{SinkExt, StreamExt, TryStreamExt, sink, stream};
@@ -65,15 +64,11 @@ impl RemoteCluster {
 
     fn open_link(&self, request: &VolumeRequest, parameters: &str) -> io::Result<VolumeLink> {
         let path = format!("/copepod/v1/volume?request={}{parameters}", encode(&serde_json::to_string(request)?));
-        let leader = self.wait(volume_operations::server(&self.client))?;
         let socket = self.wait(async {
-            leader.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| match status.code() {
-                404 => CliError::new("the leader does not support volume backups; upgrade it"),
-                _ => CliError::new(status.message()),
-            })
+            self.client.websocket(&path, VOLUME_PROTOCOL).await?.map_err(|status| CliError::new(status.message()))
         })?;
         // Probes must go to the server that has the socket.
-        let leader = leader.without_failover();
+        let leader = self.client.without_failover();
         let (to_server, from_server) = socket.split();
         let from_server = from_server.filter_map(|message| async {
             match message {

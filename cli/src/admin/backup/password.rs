@@ -5,13 +5,13 @@
 use std::{io, path::PathBuf};
 
 use clap::Args;
-use copepod_api::{ClusterLevel, backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
+use copepod_api::{backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
     connection::{Global, connect, streams::terminal::require_on_terminal},
     error::{CliError, CliResult, ErrorContext},
     os::limited_input,
-    verbs::admin::backups::{RepositoryArgs, check_may_change_schedule, cluster_level, set_schedule_password},
+    verbs::admin::backups::{RepositoryArgs, check_may_change_schedule, set_schedule_password},
 };
 use tokio::runtime::Handle;
 
@@ -45,8 +45,6 @@ pub async fn run(wanted: PasswordChangeArgs, global: &Global) -> CliResult {
     }
 
     let client = connect(global).await.map_err(|error| error.hint(CLUSTER_HINT))?;
-    let level = cluster_level(&client).await.map_err(|error| error.hint(CLUSTER_HINT))?;
-    level.require(ClusterLevel::FOUR, "changing the password of a repository").map_err(CliError::new)?;
     blocking(move |runtime| change(&wanted, Some(&RemoteCluster::new(&client, runtime.clone())), &runtime)).await
 }
 
@@ -82,7 +80,7 @@ fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime:
     delete_old_keys(&repository);
 
     let Some(cluster) = cluster else {
-        eprintln!("note: no schedule was updated, and version 0.3.0 can no longer use this repository");
+        eprintln!("note: no schedule was updated");
         return Ok(());
     };
     let mut failures = Vec::new();
@@ -117,7 +115,7 @@ fn open_with_either(
 
 /// Lists the schedules that write to the repository. Servers may have mounted it under another path.
 fn schedules_of(cluster: &RemoteCluster, place: &str, catalog: &BackupCatalog) -> CliResult<Vec<String>> {
-    let own = lineage(cluster)?;
+    let own = lineage(cluster).map_err(|error| error.hint(CLUSTER_HINT))?;
     let writer = catalog.manifests.first().map(|newest| &newest.lineage).filter(|it| **it != ClusterLineage::default());
     if writer.is_some_and(|writer| !writer.has_origin_of(&own)) {
         return Err(

@@ -13,7 +13,7 @@ use copepod_api::volume_operations::OperationSpec;
 use copepod_archive::TreeTotals;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_client::{
-    connection::streams::terminal::confirm_on_terminal,
+    connection::streams::terminal::require_consent,
     error::{CliError, CliResult},
     output::plain,
     volumes::volume_operations::restarts,
@@ -116,19 +116,10 @@ impl<'a> RestoreBatch<'a> {
         batch
     }
 
-    /// Asks on a terminal before pods are restarted, or get volumes from different moments.
+    /// Asks before pods are restarted, or get volumes from different moments. Only a person can agree to a restart here.
     pub fn confirm(&mut self, backup: &OpenedBackup, yes: bool) -> CliResult {
-        let VolumeRestore { cluster, has_operations, options, .. } = self.restore;
+        let VolumeRestore { cluster, options, .. } = self.restore;
         let mut consequences = Vec::new();
-        if options.overwrite
-            && self.groups.len() > 1
-            && !cluster.runtime.block_on(restarts::is_upgraded(&cluster.client))?
-        {
-            let warning = "warning: until the upgrade to 0.5.0 is finalized, the PVCs are restored one at a time; stop \
-                           any pod that mounts several of them";
-            consequences.push(warning.to_owned());
-        }
-
         for group in self.groups.iter_mut().filter(|group| group.failed.is_none()) {
             let sources = group.labels.iter().filter_map(|label| backup.sources.get(label));
             if BTreeSet::from_iter(sources.map(|source| &source.id)).len() > 1 {
@@ -140,8 +131,7 @@ impl<'a> RestoreBatch<'a> {
             }
 
             // The restore itself reports a refusal.
-            if *has_operations
-                && !options.check
+            if !options.check
                 && restarts::can_ask(yes)
                 && let Ok(plan) = self.restore.dry_run(&group.namespace, &group.spec)
             {
@@ -154,10 +144,8 @@ impl<'a> RestoreBatch<'a> {
             return Ok(());
         }
         let heading = format!("cluster {}", cluster.runtime.block_on(cluster.client.cluster()));
-        if confirm_on_terminal(&heading, &consequences, yes || options.check)? {
-            return Ok(());
-        }
-        Err(CliError::new("no volume was restored from the backup"))
+        require_consent(&heading, &consequences, yes || options.check)
+            .map_err(|error| CliError { message: "no volume was restored from the backup".to_owned(), ..error })
     }
 
     /// A copy that is not good is restored too, because it may be all there is, and fails the command.
@@ -256,8 +244,8 @@ impl<'a> RestoreGroup<'a> {
         saved: &SavedVolume,
     ) -> io::Result<GroupOutcomes> {
         let is_last = self.sent.len() + 1 == self.labels.len();
-        if !restore.has_operations || restore.options.check {
-            let (totals, outcome) = restore.run_alone(reader, saved, &self.spec)?;
+        if restore.options.check {
+            let (totals, outcome) = restore.check(reader, saved, &self.spec)?;
             self.sent.push((saved.clone(), totals, outcome));
             let known = if is_last { mem::take(&mut self.sent) } else { Vec::new() };
             return Ok(known.into_iter().map(|(saved, totals, outcome)| (saved, Ok((totals, outcome)))).collect());

@@ -89,7 +89,7 @@ impl DataRestore {
         }
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
-        let saved_groups = self.saved_groups(&mut backup, &selected)?;
+        let saved_groups = self.saved_groups(&mut backup, &selected);
         self.confirm_overwrites(&backup, &deleted)?;
         self.check_none_busy(&selected, &deleted)?;
         let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
@@ -128,16 +128,15 @@ impl DataRestore {
 
     /// Returns the labels of the targets that the backup's workloads mount together. A deleted or new namespace has no
     /// workloads that could show this. Of a file, it must be read before the first volume.
-    fn saved_groups(&self, backup: &mut OpenedBackup, selected: &[SavedVolume]) -> CliResult<Vec<Vec<String>>> {
-        let cluster = &self.volumes.cluster;
-        if selected.len() < 2 || !cluster.runtime.block_on(restarts::is_upgraded(&cluster.client))? {
-            return Ok(Vec::new());
+    fn saved_groups(&self, backup: &mut OpenedBackup, selected: &[SavedVolume]) -> Vec<Vec<String>> {
+        if selected.len() < 2 {
+            return Vec::new();
         }
         let Ok(state) = backup.state() else {
             eprintln!(
                 "warning: the backup's workloads are unreadable, so PVCs that they share may be restored separately"
             );
-            return Ok(Vec::new());
+            return Vec::new();
         };
 
         let mut claims = BTreeMap::<&str, Vec<String>>::new();
@@ -152,7 +151,7 @@ impl DataRestore {
                 groups.push(group.iter().map(|name| format!("{target}/{name}")).collect());
             }
         }
-        Ok(groups)
+        groups
     }
 
     /// Decides about each chosen volume before any is restored, because those of a group share one operation.
@@ -198,7 +197,7 @@ impl DataRestore {
     /// Fails if a PVC that would be overwritten is busy. Overwriting only the others would mix data of different times.
     fn check_none_busy(&self, selected: &[SavedVolume], deleted: &BTreeMap<String, &str>) -> CliResult {
         let VolumeRestore { cluster, options, .. } = &self.volumes;
-        if !self.volumes.has_operations || !options.overwrite || options.check || !self.lost_nodes.is_empty() {
+        if !options.overwrite || options.check || !self.lost_nodes.is_empty() {
             return Ok(());
         }
 
@@ -319,7 +318,6 @@ impl DataRestore {
 
         let cluster = &self.volumes.cluster;
         let copies = cluster.runtime.block_on(volume_copies::report(&cluster.client, &query))?;
-        let copies = copies.unwrap_or_default();
         let spare = copies.copies.iter().filter(|copy| !copy.is_empty).filter(|copy| match copy.state {
             CopyState::Deleted => true,
             CopyState::Standby => copies.volumes.get(&copy.handle) != Some(&VolumeStanding::Intact),

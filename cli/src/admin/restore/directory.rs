@@ -28,7 +28,7 @@ use tokio::runtime::Handle;
 
 use super::{
     choice::{BackupChoice, OpenedBackup, RestoreScope},
-    outcomes::{VolumeOutcome, each_volume},
+    outcomes::{VolumeOutcome, each_volume, first_error},
     overwrites,
 };
 use crate::admin::local_room;
@@ -72,11 +72,8 @@ impl DirectoryRestore {
         let namespaces = backup.reader.claims().into_iter().filter(is_chosen).map(|claim| claim.namespace).collect();
         let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, volume| self.extract(reader, volume));
 
-        // Scripts that were written for the volumes alone must not fail because of the objects.
-        if let Err(error) = state.and_then(|state| self.write_namespaces(&state, &namespaces)) {
-            eprintln!("warning: {}", error.message);
-        }
-        volumes
+        let objects = state.and_then(|state| self.write_namespaces(&state, &namespaces));
+        first_error([volumes, objects])
     }
 
     /// Returns whether the selector names namespaces that had no PVCs.
@@ -135,6 +132,14 @@ impl DirectoryRestore {
 
         let mut failures = Vec::new();
         for namespace in namespaces {
+            // A repository keeps the last copy of a PVC even after its namespace was deleted.
+            if !self.selector.names_namespaces()
+                && !view.objects(&NAMESPACES, None).any(|it| it.key.name() == namespace)
+            {
+                eprintln!("namespace {namespace}: it was deleted before this backup, so it has no objects");
+                continue;
+            }
+
             match self.write_namespace(state, &namespace) {
                 Ok(outcome) => eprintln!("namespace {namespace}: {outcome}"),
                 Err(error) => {

@@ -37,7 +37,7 @@ struct ImageObject {
     spec: PushedImageSpec,
 }
 
-/// A saved state without its history: earlier releases, and the pods of earlier revisions.
+/// A saved state without its history: previous releases of projects, and the pods of earlier revisions.
 struct CurrentWorkloads<'a>(&'a dyn ObjectSource);
 
 impl ObjectSource for CurrentWorkloads<'_> {

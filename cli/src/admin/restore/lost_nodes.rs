@@ -15,7 +15,6 @@ use copepod_api::{
     standby::{PlannedPromotion, PromotionRequest},
     time::{format_age, rfc3339},
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
-    volume_state::{ClaimMarks, VolumeMarks},
 };
 use copepod_archive::MoveRequest;
 use copepod_backup::SavedVolume;
@@ -26,11 +25,11 @@ use copepod_client::{
     output::plain,
     volumes::{promotions, volume_copies, volume_moves},
 };
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::params::DeleteParams;
 use serde_json::Value;
 
-use super::{batch::VolumePlan, choice::OpenedBackup, direct::DirectRestore, volumes::VolumeRestore};
+use super::{batch::VolumePlan, choice::OpenedBackup, volumes::VolumeRestore};
 
 /// For so long after a restored server has started, a node that is well may still be looking for it.
 const RECONNECT_MAX: Duration = Duration::from_secs(10);
@@ -40,9 +39,8 @@ struct LostVolume {
     name: String,
     /// The PV.
     object: Value,
-    lost_node: String,
     /// The node that the PV names.
-    current_node: String,
+    lost_node: String,
     /// Where it is, and after the plan where it goes.
     node: String,
 }
@@ -107,8 +105,7 @@ impl LostNodes {
                 return Err(CliError::new(format!("--node: {name} is a lost node; choose another")));
             }
         }
-        // The target of an earlier attempt may be lost in turn.
-        volumes.retain(|_, volume| names.contains(&volume.lost_node) || names.contains(&volume.node));
+        volumes.retain(|_, volume| names.contains(&volume.lost_node));
         Ok(LostNodes { names, existing, volumes, ..LostNodes::default() })
     }
 
@@ -133,7 +130,7 @@ impl LostNodes {
         let saved: BTreeMap<String, SavedVolume> = claims.map(|saved| (saved.label(), saved)).collect();
         let taken = if backup.is_repository { None } else { Some(backup.state()?.summary.taken) };
         let query = CopyQuery { without: self.names.clone(), ..CopyQuery::default() };
-        let copies = runtime.block_on(volume_copies::report(client, &query))?.unwrap_or_default();
+        let copies = runtime.block_on(volume_copies::report(client, &query))?;
         let lost = Some(saved.iter().map(|(label, saved)| (label.clone(), restore.size_of(saved))).collect());
         let request =
             MoveRequest { nodes: self.names.clone(), to: restore.node.clone(), lost, ..MoveRequest::default() };
@@ -248,21 +245,18 @@ impl LostNodes {
         self.settled.contains(label)
     }
 
-    /// Returns how to restore a PVC that `has` accepts. With a leader of 0.3.0, this also points its PV to the new node.
+    /// Returns how to restore a PVC that `has` accepts.
     pub fn plan_volume(&self, restore: &VolumeRestore, saved: &SavedVolume) -> io::Result<VolumePlan> {
         let volume = &self.volumes[&saved.label()];
         if restore.options.check {
             return Ok(VolumePlan::Verify(format!("would be restored on node {}", volume.node)));
         }
-        if !restore.has_operations {
-            DirectRestore { restore, target: saved }.relocate(&volume.name, &volume.lost_node, &volume.node)?;
-        }
 
         let mut spec = restore.spec(saved)?;
         spec.node = Some(volume.node.clone());
         spec.consent.volumes = vec![volume.name.clone()];
-        if volume.current_node != volume.node {
-            spec.consent.gives_up_node = Some(volume.current_node.clone());
+        if volume.lost_node != volume.node {
+            spec.consent.gives_up_node = Some(volume.lost_node.clone());
         }
         Ok(VolumePlan::Restore(Box::new(spec)))
     }
@@ -285,30 +279,16 @@ fn labels(planned: &PlannedPromotion) -> impl Iterator<Item = String> {
 
 /// The bound local volumes, by `NAMESPACE/CLAIM`.
 fn local_volumes(restore: &VolumeRestore) -> CliResult<BTreeMap<String, LostVolume>> {
-    let client = &restore.cluster.client;
-    let runtime = &restore.cluster.runtime;
-    let volumes = runtime.block_on(client.api::<PersistentVolume>(None).all())?;
-    let claims = runtime.block_on(client.api::<PersistentVolumeClaim>(None).all())?;
-    Ok(local_among(&volumes, &claims))
-}
-
-/// With a client or leader of 0.3.0, a PV gets its new node first, and a mark with the lost one. That mark counts only while
-/// the PVC waits: another restore or an adoption may have left it on a volume that is in use again.
-fn local_among(volumes: &[Value], claims: &[Value]) -> BTreeMap<String, LostVolume> {
-    let is_waiting = |claim: &&Value| ClaimMarks::of(*claim).is_restoring();
-    let awaited: BTreeSet<&str> =
-        claims.iter().filter(is_waiting).filter_map(|claim| claim["spec"]["volumeName"].as_str()).collect();
+    let volumes = restore.cluster.runtime.block_on(restore.cluster.client.api::<PersistentVolume>(None).all())?;
     let volumes = volumes.iter().filter(|volume| volume["status"]["phase"] == "Bound").filter_map(|value| {
         let volume = PersistentVolume::from_value(value).ok()?;
         let (spec, claim) = (volume.spec.as_ref()?, persistent_volumes::claim_of_volume(&volume)?);
         let node = persistent_volumes::local(spec)?.0.to_owned();
         let name = volume.metadata.name.clone()?;
-        let marked = VolumeMarks::of(value).lost_node;
-        let lost_node = marked.filter(|_| awaited.contains(name.as_str())).unwrap_or(&node).to_owned();
-        let lost = LostVolume { name, object: value.clone(), lost_node, current_node: node.clone(), node };
+        let lost = LostVolume { name, object: value.clone(), lost_node: node.clone(), node };
         Some((format!("{}/{}", claim.namespace(), claim.name()), lost))
     });
-    volumes.collect()
+    Ok(volumes.collect())
 }
 
 fn lack_of_backup(label: &str, backup: &OpenedBackup) -> String {
@@ -362,30 +342,4 @@ fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
             .hint(format!("to take them along, use `copepod drain {name} --move-volumes`")));
     }
     Ok(true)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_volume_that_is_in_use_again_no_longer_belongs_to_its_lost_node() {
-        let volumes = [json!({
-            "metadata": {"name": "pv", "annotations": {"local.copepod.io/lost-node": "n1"}},
-            "spec": {
-                "csi": {"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "pv"},
-                "nodeAffinity": persistent_volumes::affinity_to("n2"),
-                "claimRef": {"namespace": "shop", "name": "data"},
-            },
-            "status": {"phase": "Bound"},
-        })];
-        let lost_node = |annotations: Value| {
-            let claims = [json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": "pv"}})];
-            local_among(&volumes, &claims)["shop/data"].lost_node.clone()
-        };
-        assert_eq!(lost_node(json!({"copepod.io/awaits-restore": "until-done"})), "n1");
-        assert_eq!(lost_node(json!({})), "n2");
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use copepod_api::{ClusterLevel, compose, resource::PODS};
+use copepod_api::{compose, resource::PODS};
 use copepod_archive::DiskSpace;
 use copepod_backup::{ObjectSource, SavedImage, SavedVolume, size_for_people};
 use copepod_client::error::{CliError, CliResult, ErrorContext};
@@ -60,13 +60,15 @@ pub(super) fn check_restore(
         }
         Err(error) => println!("{what} can be restored, but {error}; nothing was changed"),
     }
-    // Earlier versions saved no images, and scripts rely on their backups passing.
-    if unmet.is_empty() || state.level < ClusterLevel::THREE {
+    if unmet.is_empty() {
         return Ok(());
     }
-    Err(CliError::new(format!("the backup is missing {} of the volumes and images that its workloads need", unmet.len()))
-        .hint("take a backup with --volumes all, or annotate a PVC with copepod.io/backup=not-needed; a schedule from version \
-             0.2.0 saves no images until you run `copepod backup schedule` again"))
+
+    let message = format!("the backup is missing {} of the volumes and images that its workloads need", unmet.len());
+    Err(CliError::new(message).hint(
+        "take a backup with --volumes all, or annotate a PVC with copepod.io/backup=not-needed; if a schedule saves no \
+         images, run `copepod backup schedule NAME --images`",
+    ))
 }
 
 /// It says "all well" only if no volume follows, as that would be taken to cover them.

@@ -28,13 +28,11 @@ use k8s_openapi::api::{
 use kube_core::Resource;
 use serde_json::{Value, json};
 
-use super::{direct::DirectRestore, sizes::VolumeSizes, upload::RestoreUpload};
+use super::{sizes::VolumeSizes, upload::RestoreUpload};
 use crate::admin::backup::cluster::RemoteCluster;
 
 pub struct VolumeRestore {
     pub cluster: RemoteCluster,
-    /// Whether the leader carries out stored operations. Those up to version 0.3.0 do not.
-    pub has_operations: bool,
     pub options: RestoreOptions,
     pub node: Option<String>,
     /// In place of the claims' own.
@@ -94,7 +92,7 @@ impl VolumeRestore {
         self.cluster.open_volume(&request)?.reader.read_document::<NodeGreeting>().map(drop)
     }
 
-    /// A volume has files if only `overwrite` makes its node accept a restore. Agents of all versions answer that.
+    /// A volume has files if only `overwrite` makes its node accept a restore.
     pub fn has_files(&self, saved: &SavedVolume, claim: &Value) -> io::Result<bool> {
         self.ask_node(saved, claim, true, true)?;
         Ok(self.ask_node(saved, claim, false, true).is_err())
@@ -158,18 +156,14 @@ impl VolumeRestore {
         Ok(upload)
     }
 
-    /// Checks one volume of the operation `group`, or restores it with a leader that has no operations.
-    pub fn run_alone(
+    /// Checks one volume of the operation `group`.
+    pub fn check(
         &self,
         backup: &mut dyn BackupReader,
         saved: &SavedVolume,
         group: &OperationSpec,
     ) -> io::Result<(TreeTotals, String)> {
         let target = self.target(saved);
-        if !self.has_operations {
-            return DirectRestore { restore: self, target: &target }.run(backup);
-        }
-
         match self.find::<PersistentVolumeClaim>(Some(&target.namespace), &target.name)? {
             Some(claim) if claim["status"]["phase"] != "Pending" => {
                 let plan = self.dry_run(&target.namespace, group)?;
@@ -250,7 +244,7 @@ impl VolumeRestore {
         Ok(outcome)
     }
 
-    pub fn is_local(&self, claim_spec: &Value) -> io::Result<bool> {
+    fn is_local(&self, claim_spec: &Value) -> io::Result<bool> {
         let Some(name) = claim_spec["storageClassName"].as_str().filter(|name| !name.is_empty()) else {
             return Ok(false);
         };
@@ -262,11 +256,7 @@ impl VolumeRestore {
         self.cluster.wait(async { Ok(api.create(object, true).await??) }).map(drop)
     }
 
-    pub fn find<K: Resource<DynamicType = ()>>(
-        &self,
-        namespace: Option<&str>,
-        name: &str,
-    ) -> io::Result<Option<Value>> {
+    fn find<K: Resource<DynamicType = ()>>(&self, namespace: Option<&str>, name: &str) -> io::Result<Option<Value>> {
         self.cluster.wait(async { if_found(self.cluster.client.api::<K>(namespace).get(name).await?) })
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use copepod_backup::BackupCatalog;
 use copepod_client::{
-    connection::streams::terminal::require_on_terminal,
+    connection::streams::terminal::require_consent,
     error::{CliError, CliResult},
 };
 
@@ -25,11 +25,11 @@ pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
     Err(CliError::new(message).hint("choose one with --id; to end this, delete the other cluster's backups"))
 }
 
-/// Asks on a terminal whether the copy from `restore` has replaced its original. A test copy looks like a recovery if the
+/// Asks whether the copy from `restore` has replaced its original. A test copy looks like a recovery if the
 /// original has taken no backup since.
 pub(super) fn confirm_successor(catalog: &BackupCatalog, restore: &str, yes: bool) -> CliResult {
     let heading = format!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
-    require_on_terminal(&heading, &newest_backups(catalog), yes)
+    require_consent(&heading, &newest_backups(catalog), yes)
 }
 
 /// Describes the newest backup of each cluster, for each selection of volumes.

@@ -166,11 +166,6 @@ fn a_drain_respects_the_disruption_budget() {
     let failure = cluster.fails(&["drain", &last]);
     assert!(failure.contains("The disruption budget hello needs 3 healthy pods"), "{failure}");
     assert_ne!(cluster.get(&["node", &last])["spec"]["unschedulable"], true);
-
-    // Without the budget, a script that passes `--surge` still relies on the pods staying up.
-    cluster.ok(&["delete", "poddisruptionbudget", "hello"]);
-    let failure = cluster.fails(&["drain", &last, "--surge"]);
-    assert!(failure.contains("no replacement could start for deployment default/hello"), "{failure}");
     assert_eq!(cluster.ready_pods("hello").len(), 3);
 }
 

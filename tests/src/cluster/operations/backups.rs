@@ -224,6 +224,16 @@ fn a_pvc_name_from_two_namespaces_can_be_restored_to_a_directory() {
     for namespace in ["shop", "staging"] {
         assert!(cluster.directory().join(format!("extracted/{namespace}/data-db-0/{namespace}")).exists());
     }
+
+    // The command fails if it can write the volumes but not the objects.
+    fs::create_dir(path("blocked")).expect("created");
+    fs::write(path("blocked/.objects"), "").expect("written");
+    let failure = cluster.fails(&["restore", &backup, "--volumes", selector, "--to-directory", &path("blocked")]);
+    assert!(failure.contains("error: the objects of namespace shop were not written"), "{failure}");
+    assert!(cluster.directory().join("blocked/shop/data-db-0/shop").exists());
+
+    // A bare word may be a mistyped subcommand, so a script does not write the CA's key there.
+    assert!(cluster.fails(&["backup", "nightly"]).contains("for a file, write ./nightly"));
 }
 
 /// `cluster` was restored from the repository, which has one backup of its original that no schedule took.

@@ -47,6 +47,11 @@ fn volumes_stay_together_without_their_workload() {
     });
 
     cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    let extracted =
+        run(&format!("restore {repository} --volumes all --to-directory {}/all", cluster.directory().display()));
+    let said = text(&extracted);
+    assert!(extracted.status.success() && said.contains("namespace shop: it was deleted before this backup"), "{said}");
+
     let skipped = text(&run(&restore));
     let (_, advice) = skipped.split_once("to bring back the deleted PVCs: copepod ").expect(&skipped);
     assert!(run(advice.lines().next().unwrap()).status.success());

@@ -18,7 +18,7 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     cluster.apply(&database());
     cluster.until_ready("db", 1);
     schedule_and_change(&cluster, &repository);
-    only_a_destination_resumes(&cluster, &repository);
+    only_backup_resume_resumes(&cluster, &repository);
 
     // The machine that runs the lab stands for a payment provider.
     let address = endpoint(&cluster, "s1");
@@ -93,14 +93,16 @@ fn schedule_and_change(cluster: &LabCluster, repository: &str) {
     assert!(!cluster.ok(&["backup", "list", repository]).contains(&first));
 }
 
-fn only_a_destination_resumes(cluster: &LabCluster, repository: &str) {
+fn only_backup_resume_resumes(cluster: &LabCluster, repository: &str) {
     cluster.ok(&["patch", "backupschedule/nightly", "--type", "merge", "-p", r#"{"spec": {"suspend": true}}"#]);
-    let said = text(&cluster.try_run(&["backup", "schedule", "nightly", "--keep", "2"]));
-    assert!(said.contains("takes no backups"), "{said}");
-    assert_eq!(cluster.get(&["backupschedule", "nightly"])["spec"]["suspend"], true);
+    for flags in [&["--keep", "2"][..], &[repository], &[repository, "--yes"]] {
+        let said = text(&cluster.try_run(&[&["backup", "schedule", "nightly"], flags].concat()));
+        assert!(said.contains("takes no backups"), "{said}");
+        assert_eq!(cluster.get(&["backupschedule", "nightly"])["spec"]["suspend"], true);
+    }
 
-    let (said, resumed) = schedule(cluster, &[repository]);
-    assert!(said.contains("has been resumed"), "{said}");
+    cluster.ok(&["backup", "resume", "nightly"]);
+    let resumed = until_run(cluster);
     assert_eq!(resumed["status"]["conditions"][0]["reason"], "Completed");
     assert_eq!(resumed["spec"]["keep"], 2);
 }
@@ -109,12 +111,16 @@ fn only_a_destination_resumes(cluster: &LabCluster, repository: &str) {
 fn schedule(cluster: &LabCluster, flags: &[&str]) -> (String, Value) {
     let output = cluster.try_run(&[&["backup", "schedule", "nightly"], flags].concat());
     assert!(output.status.success(), "{}", text(&output));
+    (text(&output), until_run(cluster))
+}
 
+/// Returns the schedule once it has run with its current spec.
+fn until_run(cluster: &LabCluster) -> Value {
     cluster.until("the schedule has run", || {
         let schedule = cluster.get(&["backupschedule", "nightly"]);
         schedule["status"]["conditions"][0]["observedGeneration"] == schedule["metadata"]["generation"]
     });
-    (text(&output), cluster.get(&["backupschedule", "nightly"]))
+    cluster.get(&["backupschedule", "nightly"])
 }
 
 /// Whether the database's pod can open a connection to `HOST PORT`.

@@ -230,7 +230,10 @@ fn an_adoption_takes_the_sibling_copy_and_asks_on_a_terminal_if_there_is_none() 
     assert_eq!(declined.code(), Some(1), "{screen}");
     assert_eq!(lab.nodes(), [from, to]);
 
-    let scripted = cluster.try_run(&adopt);
+    assert!(cluster.fails(&adopt).contains("pass --yes"));
+    assert_eq!(lab.nodes(), [from, to]);
+
+    let scripted = cluster.try_run(&[&adopt[..], &["--yes"]].concat());
     let warnings = String::from_utf8_lossy(&scripted.stderr);
     assert!(scripted.status.success(), "{warnings}");
     assert!(warnings.contains(&format!("`copepod volume move wal -n default --to {to}`")), "{warnings}");

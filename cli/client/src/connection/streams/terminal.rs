@@ -78,14 +78,15 @@ pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Prints a list under a heading, unless it is empty, and returns whether to continue.
+/// Lists losses that the command line has asked for, and returns whether to continue. A person gets a chance to decline,
+/// and a script has already given its consent. For any other loss, use [`require_consent`].
 pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
     if items.is_empty() {
         return Ok(true);
     }
 
     eprintln!("{heading}:\n  {}", items.join("\n  "));
-    ask_on_terminal("Continue?", yes)
+    Ok(yes || !is_interactive() || ask_yes_or_no("Continue?")?)
 }
 
 /// Does the same, and fails if the user declines.
@@ -93,9 +94,13 @@ pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliRes
     if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
 }
 
-/// Returns whether to continue. A script is not asked.
-pub fn ask_on_terminal(question: &str, yes: bool) -> CliResult<bool> {
-    Ok(yes || !is_interactive() || ask_yes_or_no(question)?)
+/// Lists risks that the command line has not asked for, and fails unless a person accepts them or `--yes` was passed.
+pub fn require_consent(heading: &str, items: &[String], yes: bool) -> CliResult {
+    require_on_terminal(heading, items, yes)?;
+    if items.is_empty() || yes || is_interactive() {
+        return Ok(());
+    }
+    Err(CliError::new("nothing was changed").hint("there is no terminal to ask on; pass --yes to confirm"))
 }
 
 /// Fails unless the user agrees on a terminal. A script has to pass `--yes`.

@@ -81,7 +81,7 @@ impl<'a> WorkloadLists<'a> {
         let mut watched: Vec<_> = self.lists.values_mut().flatten().chain(other).collect();
         match wait.next_of(&mut watched).await? {
             Wakeup::Tick => Ok(()),
-            Wakeup::Change | Wakeup::Silence => self.decode(),
+            Wakeup::Change => self.decode(),
         }
     }
 

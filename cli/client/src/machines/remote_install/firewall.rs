@@ -60,7 +60,7 @@ pub async fn advice(shell: &mut RootShell, program: &str, ports: &[String]) -> C
     Ok(firewall_advice(host, command.as_deref()))
 }
 
-/// Returns `None` if the machine has no firewall, or if its binary is older than 0.5.0.
+/// Returns `None` if the machine has no firewall.
 async fn command_to_open(shell: &mut RootShell, program: &str, ports: &str) -> CliResult<Option<String>> {
     let command = shell.run(&format!("{} check --command-to-open {ports} 2>/dev/null", shell_word(program))).await?;
     Ok(command.filter(|command| !command.is_empty()).map(|command| plain(&command)))

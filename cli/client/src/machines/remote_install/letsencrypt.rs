@@ -21,6 +21,6 @@ pub async fn turn_on(shell: &mut RootShell, program: &str, setting: &AcmeSetting
     let output = shell.run(&format!("{command} -- {}", shell_word(&setting.email))).await?;
     output.ok_or_else(|| {
         CliError::new("the cluster is running, but Let's Encrypt was not turned on")
-            .hint("fix the cause, and run `copepod letsencrypt on EMAIL`, which needs version 0.4.0 on the server")
+            .hint("fix the cause, and run `copepod letsencrypt on EMAIL`")
     })
 }

@@ -1,7 +1,7 @@
 //! Finds out at which address SSH has reached a machine.
 //!
 //! Only this side knows the address that it dialled, and only the machine knows its interfaces and settings. So the
-//! result goes to the machine's installer, which decides. It is an environment variable, which older versions ignore.
+//! result goes to the machine's installer in an environment variable, and the installer decides.
 
 use std::{
     collections::BTreeSet,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use copepod_api::{
-    ClusterLevel, Timestamp,
+    Timestamp,
     json::{list_at, text_at},
     time::format_seconds,
 };
@@ -18,11 +18,6 @@ use crate::{connection::Client, error::CliResult};
 pub async fn remaining_withdrawal(client: &Client, node: &Value) -> CliResult<Option<Duration>> {
     if let Some(until) = node["metadata"]["annotations"][WITHDRAWAL_ANNOTATION].as_str() {
         return Ok(Some(withdrawal::time_left(until, Timestamp::now())).filter(|left| !left.is_zero()));
-    }
-
-    // Earlier servers ignore the annotation.
-    if client.limits().await?.is_none_or(|limits| limits.level < ClusterLevel::FIVE) {
-        return Ok(None);
     }
 
     let mut sites = Vec::new();

@@ -216,7 +216,7 @@ async fn needed_standbys(shell: &mut RootShell, client: &Client, agent_dir: &str
         return Ok(Vec::new());
     }
 
-    let report = volume_copies::report(client, &CopyQuery::default()).await?.unwrap_or_default();
+    let report = volume_copies::report(client, &CopyQuery::default()).await?;
     let needed = handles.lines().filter(|handle| !is_available(&report, handle));
     Ok(needed.map(|handle| format!("the standby at {directory}/{handle}, whose volume is unavailable")).collect())
 }

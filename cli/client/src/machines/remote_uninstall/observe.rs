@@ -25,7 +25,7 @@ use crate::{
         workloads::is_ready,
     },
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliResult, ErrorContext},
     verbs::drain::preview::named,
     volumes::{volume_copies, volume_moves},
 };
@@ -115,7 +115,6 @@ impl RetirementObservation {
 
         if self.node.is_some() {
             let report = volume_copies::report(client, &CopyQuery::default()).await?;
-            let report = report.ok_or_else(|| CliError::new("the servers need an upgrade to list a node's volumes"))?;
             self.state.data.add_copies(name, &report, &open);
         }
 

@@ -81,7 +81,7 @@ pub async fn run(client: &Client, args: AuditArgs, namespace: Option<&str>) -> C
         query.object.name = name.clone().unwrap_or_default();
     }
     let answers = client.post("/copepod/v1/audit", &json!(query)).await?.map_err(|status| match status.code() {
-        404 => CliError::new("this server has no audit log").hint("upgrade it"),
+        404 => CliError::new("this server has no audit log"),
         _ => status.into(),
     })?;
     let answers: BTreeMap<String, Value> = serde_json::from_value(answers).context("the server's response")?;

@@ -14,7 +14,7 @@ use copepod_api::{Status, backups::ClaimSelector};
 pub use self::{
     confirmation::{confirm_deletion, confirm_file_name},
     contents::{ScheduledBackupsArgs, list_scheduled},
-    options::{BackupOptionArgs, cluster_level},
+    options::BackupOptionArgs,
     repository::RepositoryArgs,
     schedule::{check_may_change_schedule, set_schedule_password},
 };
@@ -75,7 +75,7 @@ pub fn selector(text: Option<&str>, namespace: Option<&str>) -> CliResult<Option
 
 pub fn for_administrators(refusal: Status) -> CliError {
     CliError::from(refusal).hint(
-        "this command needs the role cluster-admin in all namespaces, or an admin.kubeconfig if a server is older than \
-         0.5.0. With another role, use `copepod backup list` and `copepod volume restore` for scheduled backups",
+        "this command needs the role cluster-admin in all namespaces. With another role, use `copepod backup list` and \
+         `copepod volume restore` for scheduled backups",
     )
 }

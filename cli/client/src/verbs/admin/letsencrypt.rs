@@ -15,7 +15,7 @@ use serde_json::json;
 pub use self::offer::{LetsEncryptOffer, OfferedCluster};
 use crate::{
     connection::{Client, streams::terminal},
-    error::{CliError, CliResult, ErrorContext, refused_by_machine},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     os::limited_input,
     output::{plain, say},
 };
@@ -70,7 +70,7 @@ pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     }
 }
 
-/// Stores the setting in the cluster, and prints the result. Without `yes`, it asks on a terminal before changing the CA.
+/// Stores the setting in the cluster, and prints the result. Changing the CA needs `yes`, or consent on a terminal.
 pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliResult {
     let current = call(client, Method::GET, Bytes::new()).await?;
     if let Some(previous) = replaced_directory(&current, &setting.directory) {
@@ -80,8 +80,8 @@ pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliRe
             plain(previous),
             setting.directory
         );
-        if !yes && terminal::is_interactive() && !terminal::confirm(client.cluster().await, "replace them?")? {
-            return Err(CliError::new("the directory was not changed"));
+        if !yes {
+            terminal::require_confirmation(client, "replace them?").await?;
         }
     }
 
@@ -90,14 +90,14 @@ pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliRe
     Ok(())
 }
 
-/// Returns the directory whose certificates would be replaced. A leader of 0.4.0 with its own flags refuses the change.
+/// Returns the directory whose certificates would be replaced.
 fn replaced_directory<'a>(current: &'a AcmeStatus, wanted: &str) -> Option<&'a str> {
-    current.directory.as_deref().filter(|directory| *directory != wanted && !current.is_from_flags)
+    current.directory.as_deref().filter(|directory| *directory != wanted)
 }
 
 async fn call(client: &Client, method: Method, body: Bytes) -> CliResult<AcmeStatus> {
     let answer = client.send(method, ACME_PATH, "application/json", body).await?;
-    let answer = answer.map_err(|status| refused_by_machine("the server", &status))?;
+    let answer = answer.map_err(|status| refused_by_endpoint(&status))?;
     serde_json::from_value(answer).context("the response")
 }
 
@@ -128,8 +128,7 @@ fn summary(status: &AcmeStatus) -> String {
     };
 
     let contact = status.email.as_ref().map(|email| format!(" for {email}")).unwrap_or_default();
-    let source = if status.is_from_flags { ", as set by the leader's --acme-directory" } else { "" };
-    format!("Let's Encrypt is on: certificates are ordered from {directory}{contact}{source}")
+    format!("Let's Encrypt is on: certificates are ordered from {directory}{contact}")
 }
 
 #[cfg(test)]

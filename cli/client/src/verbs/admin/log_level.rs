@@ -9,7 +9,7 @@ use http::Method;
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, refused_by_machine},
+    error::{CliError, CliResult},
     flags::duration,
 };
 
@@ -58,7 +58,7 @@ pub async fn run(client: &Client, args: LogLevelArgs) -> CliResult {
     };
     let path = format!("{path}/log-level?{query}");
     let answer = client.send(Method::POST, &path, "application/json", Default::default()).await?;
-    answer.map_err(|status| refused_by_machine(&machine, &status))?;
+    answer?;
     match args.level {
         LogLevel::Default => println!("{machine} logs at its default level"),
         level => {

@@ -3,9 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use copepod_api::ClusterLevel;
 use copepod_identity::{CERTIFICATE_PUBLIC_KEY, user_of_certificate};
-use k8s_openapi::api::core::v1::ConfigMap;
 use kube_core::params::ListParams;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
@@ -40,12 +38,6 @@ pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
         (_, Some(user)) => ("user-", json!({ "user": user })),
         _ => ("admin-", json!({"adminKubeconfigs": true})),
     };
-    // Servers check this too, but a leader of an older version does not.
-    let level = match client.api::<ConfigMap>(ClusterLevel::NAMESPACE).get(ClusterLevel::CONFIG_MAP).await? {
-        Err(status) if status.code() == 404 => 1,
-        stored => text(&stored?["data"][ClusterLevel::KEY]).parse().unwrap_or(1),
-    };
-    ClusterLevel(level).require(ClusterLevel::TWO, "`copepod revoke`").map_err(CliError::new)?;
     // One Revocation for each, so that deleting it lifts the denial. That of admin.kubeconfig goes by its time.
     if let Some(known) = existing(client).await?.iter().find(|it| it["spec"] == spec && !args.admin) {
         println!("revocation/{} exists already", text(&known["metadata"]["name"]));

@@ -279,9 +279,8 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     }
     check_not_revoked(client, &name).await?;
     let stored = if_found(users(client).get(&name).await?)?;
-    match until {
-        Some(end) => end.check_support(&users(client), &name).await?,
-        None => check_not_ended(&name, stored.as_ref().unwrap_or(&Value::Null))?,
+    if until.is_none() {
+        check_not_ended(&name, stored.as_ref().unwrap_or(&Value::Null))?;
     }
     let is_issued = stored.is_none() || credential.kubeconfig_out.is_some() || credential.ttl.is_some();
     let credential = is_issued.then(|| NewCredential::mint(&name, credential, namespace)).transpose()?;

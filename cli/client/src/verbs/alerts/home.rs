@@ -7,16 +7,13 @@ use serde_json::{Value, json};
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, refused_by_endpoint},
 };
 
 /// The alerts of a namespace, or of all for an empty one, with receivers and silences.
 pub async fn fetch(client: &Client, namespace: &str) -> CliResult<Value> {
     let answer = client.get(&format!("/copepod/v1/alerts?namespace={}", encode(namespace))).await?;
-    answer.map_err(|status| match status.code() {
-        403 | 404 => CliError::new("this server does not send alerts").hint("alerts need Copepod 0.2.0 or later"),
-        _ => status.into(),
-    })
+    answer.map_err(|status| refused_by_endpoint(&status))
 }
 
 /// `kube-system` if the user may do this there, and otherwise `own`.
@@ -33,12 +30,9 @@ pub async fn widest<'a>(client: &Client, verb: &str, plural: &str, name: &str, o
 /// Fails if the servers would store something in this namespace and never read it.
 pub async fn require_read(client: &Client, home: &str) -> CliResult {
     let answer = fetch(client, home).await?;
-    match answer.get("namespaceSettings").map(|settings| settings["refusal"].as_str()) {
-        _ if home == ALERTS_NAMESPACE => Ok(()),
-        Some(None) => Ok(()),
-        Some(Some(refusal)) => Err(CliError::new(refusal)),
-        None => Err(CliError::new("this server has no receivers and silences of namespaces")
-            .hint("they need a version after 0.2.0; an administrator can add them for the whole cluster")),
+    match answer["namespaceSettings"]["refusal"].as_str() {
+        Some(refusal) if home != ALERTS_NAMESPACE => Err(CliError::new(refusal)),
+        _ => Ok(()),
     }
 }
 

@@ -1,5 +1,5 @@
 //! Changes of a Compose project that the page asks for: a variable, or a pasted file. They are converted here, so
-//! they also work with a client certificate and with servers of 0.3.0.
+//! they also work with a client certificate.
 
 use futures::{StreamExt, channel::mpsc};
 use http::{Method, Request, StatusCode};

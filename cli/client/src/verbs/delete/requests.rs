@@ -1,11 +1,11 @@
 //! Deletes the objects of one command in one transaction, so that one undo restores them.
 //!
-//! Scripts rely on what separate requests did: if an object cannot be deleted, those before it are deleted, and those
+//! The outcome is that of separate requests: if an object cannot be deleted, those before it are deleted, and those
 //! after it are not. A refused transaction is therefore sent again without the rest. A missing object does not stop
 //! the others, as with kubectl.
 
 use copepod_api::{
-    ClusterLevel, Status,
+    Status,
     json::set_field,
     request::{
         TxnPurpose,
@@ -70,7 +70,7 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
     if delete.dry_run || targets.len() == 1 {
         return Ok(None);
     }
-    let Some(limits) = client.limits().await?.filter(|limits| limits.level >= ClusterLevel::FOUR) else {
+    let Some(limits) = client.limits().await? else {
         return Ok(None);
     };
     if targets.len() > limits.objects_max {

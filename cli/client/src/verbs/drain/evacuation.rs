@@ -5,17 +5,12 @@ use copepod_problems::MemoryShortfall;
 use serde_json::Value;
 
 use super::{
-    AcceptedLosses, follow, has_drain_controller,
+    AcceptedLosses, follow,
     preview::{DrainForecast, DrainScope},
     running::RunningDrains,
     start,
 };
-use crate::{
-    connection::Client,
-    error::{CliError, CliResult},
-    output::counted,
-    volumes::volume_moves,
-};
+use crate::{connection::Client, error::CliResult, output::counted, volumes::volume_moves};
 
 pub struct NodeEvacuation {
     names: Vec<String>,
@@ -27,10 +22,6 @@ pub struct NodeEvacuation {
 impl NodeEvacuation {
     /// Plans a drain that moves the local volumes too. It changes nothing, and fails if the drain could not finish.
     pub async fn plan(client: &Client, node: &Value, losses: &AcceptedLosses) -> CliResult<NodeEvacuation> {
-        if !has_drain_controller(client).await? {
-            return Err(needs_upgrade());
-        }
-
         let mut request = DrainRequest {
             id: Timestamp::now().to_string(),
             force: losses.force,
@@ -49,7 +40,7 @@ impl NodeEvacuation {
         volume_moves::check(&scope.moves)?;
         losses.check(&scope.pods)?;
 
-        let forecast = DrainForecast::of(&scope.forecast(client, &request).await?)?.ok_or_else(needs_upgrade)?;
+        let forecast = DrainForecast::of(&scope.forecast(client, &request).await?)?;
         forecast.check().map_err(|error| {
             let name = running.names.join(" ");
             error.hint(format!(
@@ -90,11 +81,4 @@ impl NodeEvacuation {
         let moves = self.planned.as_ref().map(|(_, forecast)| forecast.moves()).unwrap_or_default();
         follow::until_drained(client, &self.names, &self.request, moves).await
     }
-}
-
-fn needs_upgrade() -> CliError {
-    CliError::new("the servers run an older version, which cannot plan a drain").hint(
-        "run `copepod upgrade` first; or run `copepod drain NAME --move-volumes`, `copepod delete node NAME`, and then \
-         this command again",
-    )
 }

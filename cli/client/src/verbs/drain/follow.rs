@@ -15,7 +15,6 @@ use k8s_openapi::api::core::v1::Node;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::has_drain_controller;
 use crate::{
     connection::Client,
     error::{CliError, CliResult, ErrorContext},
@@ -76,12 +75,6 @@ impl Follower<'_> {
                 return Ok(());
             }
             self.print_waits();
-
-            // A server of an earlier version may become the leader during an upgrade.
-            if wakeup == Wakeup::Silence && matches!(wait.request(has_drain_controller).await, Ok(false)) {
-                return Err(CliError::new("the new leader runs an older version, and does not continue the drain")
-                    .hint("run the command again"));
-            }
         }
     }
 

@@ -20,14 +20,10 @@ use super::stranded;
 use crate::{
     connection::Client,
     deploy::send::{MANAGER, forecast},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     output::{self, list, plain, text},
     volumes::volume_moves,
 };
-
-/// The warning for a plan that has no `OutageChecks`.
-pub const UNCHECKED: &str = "the servers run an older version, so this plan is incomplete: other nodes may run out of \
-                             memory, and a machine that is off takes its server, volumes and address with it";
 
 /// The nodes of a drain, and what is on them.
 pub struct DrainScope {
@@ -49,8 +45,7 @@ pub struct DrainForecast {
     /// Pods on other nodes that would be preempted by replacements.
     preempted: Vec<String>,
     settled: bool,
-    /// Servers of version 0.4.0 do not make these checks.
-    checks: Option<OutageChecks>,
+    checks: OutageChecks,
 }
 
 /// Reads the named nodes, each of them once. A name may begin with `node/`.
@@ -123,11 +118,11 @@ impl DrainScope {
     /// Has the server play the drain on a fork.
     pub async fn forecast(&self, client: &Client, request: &DrainRequest) -> CliResult<Value> {
         let txn = json!({"manager": MANAGER, "objects": self.simulated_objects(request)});
-        Ok(forecast::ask(client, txn.to_string()).await??)
+        forecast::ask(client, txn.to_string()).await?.map_err(|status| refused_by_endpoint(&status))
     }
 
     /// Prints what else depends on the machines. Whoever may drain need not be allowed to read all of that.
-    pub async fn warn(&self, client: &Client, forecast: Option<&DrainForecast>) {
+    pub async fn warn(&self, client: &Client) {
         let names = self.names();
         let mut warnings = match stranded::warnings(client, &names, &self.pods, &self.moves).await {
             Ok(warnings) => warnings,
@@ -137,9 +132,6 @@ impl DrainScope {
             for (what, node) in volume_moves::immovable(client, &names).await.unwrap_or_default() {
                 warnings.push(format!("{what} stays on {node}, and is lost if that node is removed"));
             }
-        }
-        if forecast.is_none_or(|forecast| forecast.checks.is_none()) {
-            warnings.push(UNCHECKED.to_owned());
         }
 
         for warning in warnings {
@@ -162,12 +154,8 @@ impl DrainScope {
 }
 
 impl DrainForecast {
-    /// Returns `None` for the forecast of a server that has no drain controller.
-    pub fn of(forecast: &Value) -> CliResult<Option<DrainForecast>> {
-        if forecast.get("drains").is_none() {
-            return Ok(None);
-        }
-        DrainForecast::deserialize(forecast).context("the server's forecast").map(Some)
+    pub fn of(forecast: &Value) -> CliResult<DrainForecast> {
+        DrainForecast::deserialize(forecast).context("the server's forecast")
     }
 
     /// One line for each workload. The Jobs that the drain waits for are first, and the most harmful outcomes last. If
@@ -201,16 +189,15 @@ impl DrainForecast {
     /// The results of the checks, as lines that follow those of the workloads.
     pub fn check_lines(&self) -> Vec<String> {
         let nodes: Vec<String> = self.drains.keys().cloned().collect();
-        let lines = self.checks.iter().flat_map(|checks| checks.planned_lines(&nodes, Timestamp::now()));
-        lines.map(|line| plain(&line)).collect()
+        self.checks.planned_lines(&nodes, Timestamp::now()).iter().map(|line| plain(line)).collect()
     }
 
     pub fn shortages(&self) -> &[MemoryShortfall] {
-        self.checks.as_ref().map_or(&[], |checks| &checks.shortages)
+        &self.checks.shortages
     }
 
     pub fn leaves_volumes(&self) -> bool {
-        self.checks.as_ref().is_some_and(|checks| !checks.volumes.is_empty())
+        !self.checks.volumes.is_empty()
     }
 
     /// Fails if the drain cannot finish.
@@ -236,21 +223,6 @@ impl DrainForecast {
                 .hint("nothing was changed; change the PodDisruptionBudget, or pass --disable-eviction to ignore it"));
         }
         Ok(())
-    }
-
-    /// Fails if a workload that allows a surge would lose a replica. Scripts that pass `--surge` rely on such a
-    /// workload staying up.
-    pub fn check_surges(&self) -> CliResult {
-        if !self.settled {
-            return Err(CliError::new("the forecast is incomplete, so --surge cannot be guaranteed")
-                .hint("nothing was changed; drain fewer nodes at a time, or omit --surge"));
-        }
-
-        match self.moves().into_values().find(|entry| entry.can_surge && entry.method != MoveMethod::StartFirst) {
-            Some(entry) => Err(CliError::new(format!("no replacement could start for {}", entry.workload))
-                .hint("nothing was changed; add or uncordon a node, or omit --surge to stop its pods first")),
-            None => Ok(()),
-        }
     }
 
     /// A sentence that lists what would be down or short of memory, or `None` if nothing would.

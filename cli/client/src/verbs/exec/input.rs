@@ -2,8 +2,8 @@
 //!
 //! `docker compose exec` always passes its input, and `kubectl exec` only with `-i`. Scripts rely on the latter: in a
 //! `while read` loop the command would consume the remaining lines, and with an idle pipe it would never see an end. So
-//! the name of a service, which version 0.3.0 did not accept, behaves as in Compose. For a pod or `TYPE/NAME`, only a
-//! file that nobody has begun to read is passed, and its offset does not move.
+//! the name of a service behaves as in Compose. For a pod or `TYPE/NAME`, only a file that nobody has begun to read
+//! is passed, and its offset does not move.
 
 use std::{
     fs::File,

@@ -62,7 +62,7 @@ pub async fn print(
         Err(status) => {
             return match status.code() {
                 403 => Ok(Err("a search requires access to the logs of all pods of the namespace".to_owned())),
-                404 => Ok(Err("the servers must be upgraded to search logs".to_owned())),
+                404 => Ok(Err("only a Copepod cluster can search logs".to_owned())),
                 501 => Ok(Err(status.message().to_owned())),
                 _ => Err(status.into()),
             };

@@ -65,7 +65,7 @@ pub async fn run(
     for series in all {
         let name = if plurals == NODES { printable(&series["name"]) } else { label_of(series, &kinds) };
         let cells = columns.iter().map(|(_, field)| match number(series, field) {
-            // Version 0.2.0 recorded no response times and no abandoned requests.
+            // Stored usage may have no response times and no abandoned requests.
             _ if series["points"][0][field].is_null() => "-".to_owned(),
             _ if field.starts_with("seconds") => response_time(series["points"][0][field].as_f64().unwrap_or(0.0)),
             microcores if field.starts_with("cpu") => format!("{}m", microcores.div_ceil(1000)),

@@ -34,11 +34,7 @@ impl From<CliError> for RequestFailure {
 
 impl From<Status> for RequestFailure {
     fn from(status: Status) -> RequestFailure {
-        let error = match status.code() {
-            404 => CliError::new("this server or the leader runs version 0.1.0, which has no remote upgrades")
-                .hint("replace the binary on each machine by hand, servers first"),
-            _ => CliError::new(printable(status.message())),
-        };
+        let error = CliError::new(printable(status.message()));
         // 410: a new leader does not have the upload.
         RequestFailure { error, may_pass: status.code() >= 500 || matches!(status.code(), 410 | 429) }
     }
@@ -80,9 +76,9 @@ pub async fn version(own: &BuildInfo, client_only: bool, global: &Global) -> Cli
                 "server: {}",
                 version.split_once("+copepod").map_or(&*version, |(_, own)| own.trim_start_matches('.'))
             );
-            match refusal.code() {
-                404 => println!("cluster level: 1"),
-                _ => eprintln!("warning: cannot list the servers and nodes: {}", printable(refusal.message())),
+            // Other Kubernetes clusters have only a version.
+            if refusal.code() != 404 {
+                eprintln!("warning: cannot list the servers and nodes: {}", printable(refusal.message()));
             }
         }
     }

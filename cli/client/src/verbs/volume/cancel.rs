@@ -19,7 +19,6 @@ pub struct VolumeCancelArgs {
 }
 
 pub async fn run(args: VolumeCancelArgs, client: &Client, namespace: &str) -> CliResult {
-    volume_operations::check_supported(client, "to cancel a move, press Ctrl-C in the command that started it").await?;
     let claim = claim_name(&args.claim);
     let label = format!("PVC {namespace}/{claim}");
 

@@ -1,12 +1,13 @@
 //! `copepod volume list`, `adopt` and `delete`: the copies of local volumes on the nodes' disks.
 
+use std::time::Duration;
+
 use clap::Args;
-use copepod_api::volume_moves::size_for_people;
+use copepod_api::volume_moves::{MoveReport, size_for_people};
 use copepod_api::{
     Timestamp,
-    json::set_field,
     time::format_age,
-    volume_copies::{CopyAdoption, CopyDeletion, CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
+    volume_copies::{CopyDeletion, CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
     volume_operations::OperationSpec,
 };
 use serde_json::json;
@@ -14,15 +15,18 @@ use serde_json::json;
 use crate::{
     connection::{
         Client,
-        streams::terminal::{self, require_on_terminal},
+        streams::terminal::{self, require_consent},
     },
     error::{CliError, CliResult},
     output::{plain, table},
     volumes::{
-        volume_copies, volume_moves,
+        volume_copies,
         volume_operations::{self, restarts},
     },
 };
+
+/// The leader sends a sign of life every two seconds. A leader that has lost power closes no connection.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Args)]
 pub struct VolumeListArgs {
@@ -65,7 +69,6 @@ pub struct VolumeDeleteArgs {
 
 async fn report(client: &Client, sizes: bool) -> CliResult<CopyReport> {
     let report = volume_copies::report(client, &CopyQuery { sizes, ..CopyQuery::default() }).await?;
-    let report = report.ok_or_else(|| CliError::new("the leader cannot list the copies of volumes; upgrade it"))?;
     for (node, why) in &report.silent {
         eprintln!("warning: node {} has not listed its copies: {}", plain(node), plain(why));
     }
@@ -228,47 +231,45 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
     let is_doubtful = copy.id != args.copy && matches!(copy.state, CopyState::Unused | CopyState::Arriving);
     let subject = format!("PVC {namespace}/{claim}");
-    if others.is_empty() && !volume_operations::is_supported(client).await? {
-        // A leader of 0.3.0 adopts the copy within this request.
-        let adoption = CopyAdoption { id: copy.id.clone(), namespace: namespace.to_owned(), claim: claim.to_owned() };
-        let mut request = json!(adoption);
-        set_field(&mut request, ["dryRun"], json!(args.dry_run));
-        set_field(&mut request, ["onlyLastFiles"], json!(is_doubtful));
-        return carry_out(client, "adopt", &request, &subject, &describe(copy)).await;
-    }
-
     let mut spec = OperationSpec::of_adoption(claim, &copy.id);
     spec.node = Some(copy.node.clone());
     spec.consent.only_last_files = is_doubtful;
-    if !others.is_empty() {
-        volume_operations::check_supported(client, "adopt the copies one at a time").await?;
-        spec.claims.extend(others.iter().map(|(claim, _)| (*claim).to_owned()));
-        spec.other_copies = args.others;
-    }
+    spec.claims.extend(others.iter().map(|(claim, _)| (*claim).to_owned()));
+    spec.other_copies = args.others;
     if args.dry_run {
         println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?.message);
         return Ok(());
     }
 
-    if restarts::can_ask(args.yes) {
-        let plan = volume_operations::dry_run(client, namespace, &spec).await?.message;
-        let mut lines = plan.lines().map(|line| line.trim().to_owned());
-        let heading = format!("cluster {}: {subject} {}", client.cluster().await, lines.next().unwrap_or_default());
-        require_on_terminal(&heading, &Vec::from_iter(lines), false)?;
+    // A person reviews every plan. A script needs --yes only if the plan replaces files and has a warning, for example
+    // because it leaves out a PVC of the same pod.
+    let can_ask = restarts::can_ask(args.yes);
+    let label = format!("{namespace}/{claim}");
+    if can_ask || !args.yes && displaced(&report, copy, &label).next().is_some() {
+        let plan = volume_operations::dry_run(client, namespace, &spec).await?;
+        if can_ask || !plan.warnings.is_empty() {
+            let mut lines = plan.message.lines().map(|line| line.trim().to_owned());
+            let heading = format!("cluster {}: {subject} {}", client.cluster().await, lines.next().unwrap_or_default());
+            require_consent(&heading, &Vec::from_iter(lines), false)?;
+        }
     }
     volume_operations::run(client, namespace, &spec, &subject).await
+}
+
+/// Lists the copies with files that the PVC `label` gives up by adopting `copy`.
+fn displaced<'a>(report: &'a CopyReport, copy: &ListedCopy, label: &str) -> impl Iterator<Item = &'a ListedCopy> {
+    report.copies.iter().filter(move |other| {
+        other.state == CopyState::InUse
+            && other.claim.as_deref() == Some(label)
+            && other.id != copy.id
+            && !other.is_empty
+    })
 }
 
 /// Warns of the files that the PVC `label` gives up by adopting `copy`.
 fn warn_of_losses(report: &CopyReport, copy: &ListedCopy, label: &str, dry_run: bool) {
     let verb = if dry_run { "would" } else { "will" };
-    let is_displaced = |other: &&ListedCopy| {
-        other.state == CopyState::InUse
-            && other.claim.as_deref() == Some(label)
-            && other.id != copy.id
-            && !other.is_empty
-    };
-    for other in report.copies.iter().filter(is_displaced) {
+    for other in displaced(report, copy, label) {
         let kept =
             if other.handle == copy.handle && other.node != copy.node { "until you delete them" } else { "for a day" };
         eprintln!(
@@ -295,19 +296,31 @@ pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {
         terminal::require_confirmation(client, "delete?").await?;
     }
     for copy in copies {
-        let label = describe(copy);
-        carry_out(client, "delete", &json!(CopyDeletion { id: copy.id.clone() }), &label, &label).await?;
+        delete_copy(client, copy).await?;
     }
     Ok(())
 }
 
-/// `subject` begins the lines that are printed.
-async fn carry_out(client: &Client, verb: &str, request: &serde_json::Value, subject: &str, copy: &str) -> CliResult {
-    match volume_moves::follow(client, &format!("/copepod/v1/volume-copies/{verb}"), request, subject).await? {
-        Some(Ok(())) => Ok(()),
-        Some(Err(why)) => Err(CliError::new(format!("failed to {verb} {copy}: {why}"))),
-        None => Err(CliError::new("lost the connection to the leader").hint("`copepod volume list` shows the outcome")),
+/// Has the leader delete a copy, and prints the outcome.
+async fn delete_copy(client: &Client, copy: &ListedCopy) -> CliResult {
+    let label = describe(copy);
+    let request = json!(CopyDeletion { id: copy.id.clone() });
+    let response = client.post_stream("/copepod/v1/volume-copies/delete", &request).await?;
+    let mut reports = response.map_err(volume_operations::refusal)?;
+
+    while let Ok(Some(line)) = tokio::time::timeout(SILENCE_MAX, reports.line()).await
+        && let Ok(report) = serde_json::from_slice::<MoveReport>(&line)
+    {
+        match report {
+            MoveReport::Done(line) => {
+                println!("{label} {}", plain(&line));
+                return Ok(());
+            }
+            MoveReport::Failed(why) => return Err(CliError::new(format!("failed to delete {label}: {why}"))),
+            _ => (),
+        }
     }
+    Err(CliError::new("lost the connection to the leader").hint("`copepod volume list` shows the outcome"))
 }
 
 #[cfg(test)]

@@ -126,9 +126,6 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         return Ok(());
     }
 
-    if args.in_use {
-        restarts::confirm_old_leader(client, args.yes).await?;
-    }
     let mut consequences = Vec::new();
     let mut is_refused = false;
     if restarts::can_ask(args.yes) {

@@ -12,10 +12,9 @@ use copepod_api::backups::{VolumeBackupQuery, VolumeBackupRoute};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::refusal;
 use crate::{
     connection::{Client, ResponseReader, streams::ChunkReader},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     os::{create_directory, stop_on_signal},
     output::{plain, with_progress},
 };
@@ -61,7 +60,7 @@ pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, d
 
 async fn open(client: &Client, query: &VolumeBackupQuery) -> CliResult<ResponseReader> {
     let response = client.stream(&query.url(VolumeBackupRoute::Archive), "*/*").await?;
-    response.map_err(|status| refusal(&status))
+    response.map_err(|status| refused_by_endpoint(&status))
 }
 
 fn check_is_free(target: &Path) -> CliResult {

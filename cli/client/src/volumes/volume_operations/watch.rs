@@ -7,11 +7,10 @@ use serde_json::json;
 use crate::{
     connection::{Api, Client},
     error::{CliError, CliResult, ErrorContext},
-    follow::{Wait, Wakeup, Watched},
+    follow::{Wait, Watched},
 };
 
-const DELETED_HINT: &str = "until an upgrade is finalized, a new leader deletes all operations; check \
-                            `copepod volume list`, and run the command again if necessary";
+const DELETED_HINT: &str = "check `copepod volume list`, and run the command again if necessary";
 
 pub struct OperationWatch {
     wait: Wait,
@@ -31,7 +30,7 @@ impl OperationWatch {
         let client = self.wait.server().clone();
         let mut watched = Watched::object(operations(&client, &self.namespace), &self.name);
         loop {
-            let wakeup = self.wait.next([&mut watched]).await?;
+            self.wait.next([&mut watched]).await?;
             let Some(object) = watched.find() else {
                 return Err(CliError::new(format!("volumeoperation/{} was deleted", self.name)).hint(DELETED_HINT));
             };
@@ -39,14 +38,6 @@ impl OperationWatch {
             let operation = StoredOperation::deserialize(object).context("the volume operation")?;
             if is_reached(&operation) || operation.status.phase.has_ended() {
                 return Ok(operation);
-            }
-
-            // A server of an earlier version may become the leader during an upgrade.
-            if wakeup == Wakeup::Silence && matches!(self.wait.request(is_supported).await, Ok(false)) {
-                let message = format!("the new leader is too old to continue volumeoperation/{}", self.name);
-                return Err(
-                    CliError::new(message).hint(format!("finish the upgrade; then {}", outcome_hint(&self.namespace)))
-                );
             }
         }
     }
@@ -60,11 +51,6 @@ impl OperationWatch {
             Err(refusal) => self.until(|_| true).await.ok().filter(|it| !it.can_be_cancelled()).ok_or(refusal),
         }
     }
-}
-
-/// Returns whether the leader carries out stored operations. They came with the drain controller, in version 0.4.0.
-pub async fn is_supported(client: &Client) -> CliResult<bool> {
-    Ok(client.limits().await?.is_some_and(|limits| limits.drains_nodes))
 }
 
 pub(super) fn operations<'a>(client: &'a Client, namespace: &str) -> Api<'a> {

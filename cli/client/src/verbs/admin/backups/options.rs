@@ -3,13 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use copepod_api::{ClusterLevel, time::parse_duration_flag};
-use k8s_openapi::api::core::v1::ConfigMap;
-
-use crate::{
-    connection::Client,
-    error::{CliResult, ErrorContext},
-};
+use copepod_api::time::parse_duration_flag;
 
 /// Each of a namespace's hooks may take an hour, and nobody waits a day for a backup.
 const HOOK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -31,8 +25,7 @@ pub struct BackupOptionArgs {
     /// Total time limit for a namespace's backup hooks in each backup [default: 10m for a schedule, otherwise no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,
-    /// Do not ask for confirmation before deleting expired backups, resuming a suspended schedule or writing a file
-    /// whose name is a bare word
+    /// Do not ask for confirmation before deleting expired backups or writing a file whose name is a bare word
     #[arg(long)]
     pub yes: bool,
 }
@@ -52,15 +45,4 @@ fn hook_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration_flag(text)?;
     let is_allowed = (Duration::from_secs(1)..=HOOK_TIMEOUT_MAX).contains(&timeout);
     if is_allowed { Ok(timeout) } else { Err("it must be between 1s and 24h".to_owned()) }
-}
-
-/// An older server would ignore what it does not know, so the client has to ask.
-pub async fn cluster_level(client: &Client) -> CliResult<ClusterLevel> {
-    let stored = match client.api::<ConfigMap>(ClusterLevel::NAMESPACE).get(ClusterLevel::CONFIG_MAP).await? {
-        Err(status) if status.code() == 404 => return Ok(ClusterLevel::ONE),
-        Err(status) if status.code() == 403 => return Err(super::for_administrators(status)),
-        stored => stored?,
-    };
-    let level = stored["data"][ClusterLevel::KEY].as_str().unwrap_or_default();
-    level.parse().map(ClusterLevel).context("the cluster level")
 }

@@ -34,10 +34,9 @@ struct WatchedMetadata {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[serde(default)]
 struct WatchedSpec {
     suspend: bool,
-    run_requested: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -112,16 +111,7 @@ async fn request(client: &Client, name: &str) -> CliResult<WatchedMetadata> {
 
     let now = Timestamp::now().to_string();
     let patch = json!({"metadata": {"uid": stored.metadata.uid}, "spec": {"runRequested": now}});
-    let patched = parse(name, &schedules(client).merge(name, &patch).await??)?;
-
-    // The schema of version 0.4.0 and earlier drops the field.
-    if patched.spec.run_requested != now {
-        return Err(CliError::new("the cluster is too old to run a schedule on request, so no backup was started")
-            .hint(format!(
-                "upgrade it; until then, changing a setting with `copepod backup schedule {name}` starts one"
-            )));
-    }
-    Ok(patched.metadata)
+    Ok(parse(name, &schedules(client).merge(name, &patch).await??)?.metadata)
 }
 
 fn conclude(name: &str, outcome: &WatchedCondition, coverage: Option<&BackupCoverage>) -> CliResult {

@@ -2,16 +2,15 @@
 
 use clap::Args;
 use copepod_api::backups::{
-    BackupCoverage, BackupScheduleOptions, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess,
-    RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
+    BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccessChanges, S3_SCHEME,
+    SCHEDULE_CHECK_PATH, ScheduleProposal,
 };
 use kube_core::params::{Patch, PatchParams};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    confirmation::{confirm_deletion, confirm_resumption},
-    options::cluster_level,
+    confirmation::{confirm_deletion, require_consent_to_deletion},
     repository::{RepositoryArgs, process_environment},
     schedule_spec::{ScheduleSpecArgs, tiers},
 };
@@ -38,20 +37,17 @@ enum ProposalAnswer {
     Checked(CheckedSchedule),
     /// The stored schedule was edited directly, or the CA was replaced.
     InvalidSeal,
-    /// The server is of version 0.3.0 or earlier.
-    Unsupported,
 }
 
 pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     let ScheduleArgs { name, spec: flags, repository } = wanted;
     let namespace = global.namespace.as_deref();
     let client = connect(global).await?;
-    let level = cluster_level(&client).await?;
 
     let stored = stored_spec(&client, &name).await?;
     let spec = match &stored {
-        Some(stored) => flags.update(stored, namespace, level)?,
-        None => flags.create(namespace, level)?,
+        Some(stored) => flags.update(stored, namespace)?,
+        None => flags.create(namespace)?,
     };
     let has_destination = flags.destination.is_some();
     let access = access_changes(&repository, &spec.destination, has_destination)?;
@@ -63,38 +59,22 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         && let Some(untrusted) = proposal.base.take()
     {
         eprintln!("warning: the stored schedule's seal is invalid, so omitted flags get their defaults");
-        proposal.spec = flags.replace(&untrusted, namespace, level)?;
+        proposal.spec = flags.replace(&untrusted, namespace)?;
         answer = propose(&client, &proposal).await?;
     }
-    let checked = match answer {
-        ProposalAnswer::Unsupported if has_destination => seal_unchecked(&client, &proposal).await?,
-        answer => answer.checked()?,
-    };
+    let checked = answer.checked()?;
 
     checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    if !confirm_deletion(&proposal.spec.destination, &checked.expiring, flags.options.yes)? {
+    let place = &proposal.spec.destination;
+    if !flags.has_chosen_retention(stored.as_ref()) {
+        require_consent_to_deletion(place, &checked.expiring, flags.options.yes)?;
+    } else if !confirm_deletion(place, &checked.expiring, flags.options.yes)? {
         return Err(CliError::new("nothing was changed"));
-    }
-
-    // Up to 0.3.0, the command always had a destination and always resumed the schedule, and scripts may rely on that.
-    // The seal does not cover `suspend`, so it stays valid.
-    let resumes = proposal.spec.suspend && has_destination && confirm_resumption(&proposal.name, flags.options.yes)?;
-    if resumes {
-        proposal.spec.suspend = false;
     }
     store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
 
-    if resumes {
-        eprintln!("note: backupschedule/{} was suspended, and has been resumed", proposal.name);
-    }
     if stored.as_ref().is_some_and(|stored| stored.volumes != proposal.spec.volumes) {
         eprintln!("note: backups with the previous --volumes no longer expire; see `copepod backup delete`");
-    }
-    if level < BackupScheduleOptions::LEVEL {
-        eprintln!(
-            "warning: at cluster level {level}, a schedule has no images, retention tiers or hook timeout; run this \
-             command again after `copepod upgrade finalize`"
-        );
     }
     print_summary(&proposal, stored.is_some());
     if stored.is_none() {
@@ -139,14 +119,13 @@ pub async fn check_may_change_schedule(client: &Client, name: &str) -> CliResult
 
 impl ProposalAnswer {
     fn checked(self) -> CliResult<CheckedSchedule> {
-        let why = match self {
-            ProposalAnswer::Checked(checked) => return Ok(checked),
+        match self {
+            ProposalAnswer::Checked(checked) => Ok(checked),
             ProposalAnswer::InvalidSeal => {
-                "the schedule was edited directly, or is older than `ca rotate --compromised`"
+                Err(CliError::new("the schedule was edited directly, or is older than `ca rotate --compromised`")
+                    .hint("run `copepod backup schedule` with the destination and all flags"))
             }
-            ProposalAnswer::Unsupported => "the server is too old to reuse the schedule's password and S3 settings",
-        };
-        Err(CliError::new(why).hint("run `copepod backup schedule` with the destination and all flags"))
+        }
     }
 }
 
@@ -194,31 +173,9 @@ async fn propose(client: &Client, proposal: &ScheduleProposal) -> CliResult<Prop
     match server.post(SCHEDULE_CHECK_PATH, &json!(proposal)).await? {
         Ok(checked) => serde_json::from_value(checked).map(ProposalAnswer::Checked).context("the server's response"),
         Err(status) if status.reason() == INVALID_SEAL_REASON => Ok(ProposalAnswer::InvalidSeal),
-        Err(status) if matches!(status.code(), 404 | 405) => Ok(ProposalAnswer::Unsupported),
         Err(status) if status.code() == 400 => Err(CliError::new(status.message()).hint("no schedule was changed")),
         Err(status) => Err(refused(&status)),
     }
-}
-
-/// Gets the seal from a server that cannot open the repository first.
-async fn seal_unchecked(client: &Client, proposal: &ScheduleProposal) -> CliResult<CheckedSchedule> {
-    let ScheduleProposal { name, spec, access, base } = proposal;
-    let access = access.clone().apply_to(RepositoryAccess::default(), &spec.destination).context(&spec.destination)?;
-    let unsealed = json!({"name": name, "spec": spec, "access": access});
-    let seal =
-        client.post("/copepod/v1/backup-schedules/seal", &unsealed).await?.map_err(|status| match status.code() {
-            404 => CliError::new("the server does not support backup schedules; upgrade it"),
-            _ => refused(&status),
-        })?;
-
-    let mut checked: CheckedSchedule = serde_json::from_value(seal).context("the server's response")?;
-    checked
-        .warnings
-        .push("the server is too old to check the repository, or to list the backups that expire".to_owned());
-    if base.is_some() {
-        checked.warnings.push("the schedule gets only the password and S3 settings of this command".to_owned());
-    }
-    Ok(checked)
 }
 
 /// Writes the schedule, unless its spec is no longer `expected`.

@@ -1,10 +1,7 @@
 //! Derives the spec of a BackupSchedule from flags. What they omit keeps its stored value, or gets its default.
 
 use clap::Args;
-use copepod_api::{
-    ClusterLevel,
-    backups::{BackupScheduleOptions, BackupScheduleSpec, SUGGESTED_DESTINATION},
-};
+use copepod_api::backups::{BackupScheduleOptions, BackupScheduleSpec, SUGGESTED_DESTINATION};
 
 use super::options::BackupOptionArgs;
 use crate::error::{CliError, CliResult};
@@ -20,7 +17,7 @@ const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
 #[derive(Args)]
 pub(super) struct ScheduleSpecArgs {
     /// Backup repository: s3://BUCKET/PREFIX, or a network share mounted on every server. Required for a new schedule.
-    /// If you omit it in an update, the AWS_* variables are ignored and a suspended schedule stays suspended
+    /// If you omit it in an update, the AWS_* variables are ignored
     pub destination: Option<String>,
     /// Schedule in cron format. The first backup starts immediately [default: @daily]
     #[arg(long)]
@@ -45,44 +42,34 @@ pub(super) struct ScheduleSpecArgs {
 
 impl ScheduleSpecArgs {
     /// Returns the spec of a new schedule.
-    pub fn create(&self, namespace: Option<&str>, level: ClusterLevel) -> CliResult<BackupScheduleSpec> {
+    pub fn create(&self, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
         let mut defaults = defaults(namespace)?;
-        if self.keep.is_some() || self.options.has_tiers() {
+        if self.has_keep_flag() {
             defaults.keep = 1;
             set_tiers(&mut defaults, [0; 3]);
         }
-        self.update(&defaults, namespace, level)
+        self.update(&defaults, namespace)
     }
 
     /// Returns the spec that replaces one which anybody may have edited. It keeps only a longer retention and
     /// `suspend`, which the seal does not cover.
-    pub fn replace(
-        &self,
-        untrusted: &BackupScheduleSpec,
-        namespace: Option<&str>,
-        level: ClusterLevel,
-    ) -> CliResult<BackupScheduleSpec> {
+    pub fn replace(&self, untrusted: &BackupScheduleSpec, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
         let mut defaults = defaults(namespace)?;
         defaults.suspend = untrusted.suspend;
         defaults.keep = if untrusted.keep == 0 { 0 } else { untrusted.keep.max(KEEP_DEFAULT) };
         set_tiers(&mut defaults, std::array::from_fn(|tier| tiers(untrusted)[tier].max(TIERS_DEFAULT[tier])));
-        self.update(&defaults, namespace, level)
+        self.update(&defaults, namespace)
     }
 
     /// Returns `stored` with the given flags applied.
-    pub fn update(
-        &self,
-        stored: &BackupScheduleSpec,
-        namespace: Option<&str>,
-        level: ClusterLevel,
-    ) -> CliResult<BackupScheduleSpec> {
+    pub fn update(&self, stored: &BackupScheduleSpec, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
         let mut spec = stored.clone();
         spec.destination = self.destination.clone().unwrap_or(spec.destination);
         spec.schedule = self.cron.clone().unwrap_or(spec.schedule);
         spec.time_zone = self.time_zone.clone().unwrap_or(spec.time_zone);
         spec.volumes = self.volumes(&stored.volumes, namespace)?;
         spec.keep = self.keep.unwrap_or(spec.keep);
-        spec.options = self.options(stored, !spec.volumes.is_empty(), level)?;
+        spec.options = self.options(stored, !spec.volumes.is_empty());
 
         if spec.destination.is_empty() {
             return Err(CliError::new("there is no such schedule, and a new one needs a destination")
@@ -93,6 +80,20 @@ impl ScheduleSpecArgs {
                 .hint("omit them, or set --keep to 1 or more"));
         }
         Ok(spec)
+    }
+
+    /// Returns whether the user has chosen the retention for the destination, in this command or in the stored schedule.
+    /// Otherwise it may delete backups that a previous schedule with the same name has kept there.
+    pub fn has_chosen_retention(&self, stored: Option<&BackupScheduleSpec>) -> bool {
+        let keeps_destination = |stored: &BackupScheduleSpec| {
+            let wanted = self.destination.as_ref().unwrap_or(&stored.destination);
+            wanted.trim_end_matches('/') == stored.destination.trim_end_matches('/')
+        };
+        self.has_keep_flag() || stored.is_some_and(keeps_destination)
+    }
+
+    fn has_keep_flag(&self) -> bool {
+        self.keep.is_some() || self.options.has_tiers()
     }
 
     fn volumes(&self, stored: &str, namespace: Option<&str>) -> CliResult<String> {
@@ -106,27 +107,10 @@ impl ScheduleSpecArgs {
         Ok(stored.to_owned())
     }
 
-    /// A cluster of an earlier level goes without the defaults, and refuses the flags.
-    fn options(
-        &self,
-        stored: &BackupScheduleSpec,
-        has_volumes: bool,
-        level: ClusterLevel,
-    ) -> CliResult<BackupScheduleOptions> {
+    fn options(&self, stored: &BackupScheduleSpec, has_volumes: bool) -> BackupScheduleOptions {
         let flags = &self.options;
-        let needs_level = [
-            (flags.has_tiers(), "a retention tier"),
-            (flags.hook_timeout.is_some(), "--hook-timeout"),
-            (self.images, "--images"),
-        ];
-        if let Some((_, what)) = needs_level.iter().find(|(is_given, _)| *is_given) {
-            level.require(BackupScheduleOptions::LEVEL, what).map_err(CliError::new)?;
-        }
-        if level < BackupScheduleOptions::LEVEL {
-            return Ok(BackupScheduleOptions::default());
-        }
 
-        // Nobody has chosen these for a schedule from an earlier level, nor images for a schedule without volumes.
+        // A stored schedule may have no options at all. Nobody has chosen that, nor images for a schedule without volumes.
         let mut options = stored.options.clone();
         if !options.are_used() {
             options.images = true;
@@ -134,13 +118,13 @@ impl ScheduleSpecArgs {
         }
         let wants_images = self.images || options.images || stored.volumes.is_empty();
 
-        Ok(BackupScheduleOptions {
+        BackupScheduleOptions {
             keep_hourly: flags.keep_hourly.unwrap_or(options.keep_hourly),
             keep_daily: flags.keep_daily.unwrap_or(options.keep_daily),
             keep_weekly: flags.keep_weekly.unwrap_or(options.keep_weekly),
             images: has_volumes && wants_images && !flags.no_images,
             hook_timeout_seconds: flags.hook_timeout.map_or(options.hook_timeout_seconds, |it| it.as_secs() as u32),
-        })
+        }
     }
 }
 
@@ -178,8 +162,6 @@ mod tests {
 
     use super::*;
 
-    const LEVEL: ClusterLevel = ClusterLevel::THREE;
-
     fn flags(text: &str) -> ScheduleSpecArgs {
         let command = ScheduleSpecArgs::augment_args(Command::new("schedule").no_binary_name(true));
         ScheduleSpecArgs::from_arg_matches(&command.try_get_matches_from(text.split_whitespace()).unwrap()).unwrap()
@@ -187,16 +169,30 @@ mod tests {
 
     #[test]
     fn a_new_schedule_has_the_given_retention_or_the_default() {
-        for (text, level, expected) in [
-            ("/b", LEVEL, Some((14, [24, 7, 8]))),
-            ("/b --keep 3", LEVEL, Some((3, [0, 0, 0]))),
-            ("/b --keep-daily 30", LEVEL, Some((1, [0, 30, 0]))),
-            ("/b --keep 0 --keep-daily 30", LEVEL, None),
-            ("/b", ClusterLevel::TWO, Some((14, [0, 0, 0]))),
-            ("/b --keep-daily 30", ClusterLevel::TWO, None),
-            ("--keep 3", LEVEL, None),
+        for (text, expected) in [
+            ("/b", Some((14, [24, 7, 8]))),
+            ("/b --keep 3", Some((3, [0, 0, 0]))),
+            ("/b --keep-daily 30", Some((1, [0, 30, 0]))),
+            ("/b --keep 0 --keep-daily 30", None),
+            ("--keep 3", None),
         ] {
-            assert_eq!(flags(text).create(None, level).ok().map(|it| (it.keep, tiers(&it))), expected, "{text}");
+            assert_eq!(flags(text).create(None).ok().map(|it| (it.keep, tiers(&it))), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_retention_is_chosen_by_a_flag_or_by_the_schedule_of_the_same_destination() {
+        let stored = flags("/b").create(None).unwrap();
+
+        for (text, stored, is_chosen) in [
+            ("/b", None, false),
+            ("/b --keep 3", None, true),
+            ("/b --keep-daily 3", None, true),
+            ("/b/", Some(&stored), true),
+            ("--cron @hourly", Some(&stored), true),
+            ("/c", Some(&stored), false),
+        ] {
+            assert_eq!(flags(text).has_chosen_retention(stored), is_chosen, "{text}");
         }
     }
 
@@ -204,7 +200,7 @@ mod tests {
     fn an_update_of_a_schedule_changes_only_the_given_flag() {
         let all =
             "/b --cron @hourly --time-zone CET --volumes app=db --keep 5 --keep-daily 9 --no-images --hook-timeout 7s";
-        let stored = BackupScheduleSpec { suspend: true, ..flags(all).create(None, LEVEL).unwrap() };
+        let stored = BackupScheduleSpec { suspend: true, ..flags(all).create(None).unwrap() };
 
         for (text, field, value) in [
             ("/c", "destination", json!("/c")),
@@ -217,11 +213,11 @@ mod tests {
         ] {
             let mut expected = json!(stored);
             expected[field] = value;
-            assert_eq!(flags(text).update(&stored, None, LEVEL).unwrap(), serde_json::from_value(expected).unwrap());
+            assert_eq!(flags(text).update(&stored, None).unwrap(), serde_json::from_value(expected).unwrap());
         }
-        assert!(flags("").update(&stored, Some("shop"), LEVEL).is_err());
+        assert!(flags("").update(&stored, Some("shop")).is_err());
 
-        let replaced = flags("/b").replace(&stored, None, LEVEL).unwrap();
+        let replaced = flags("/b").replace(&stored, None).unwrap();
         assert_eq!((replaced.keep, tiers(&replaced), &*replaced.volumes), (14, [24, 9, 8], "all"));
         assert!(replaced.suspend);
     }

@@ -24,9 +24,7 @@ pub async fn run(client: &Client) -> CliResult {
 
     let answers = quorum::ask_members(client, &members).await;
     print!("{}", table(&members, &answers));
-    if answers.contains(&None) && told["relays"] != true {
-        eprintln!("note: servers up to 0.3.0 do not relay, so this machine must reach each ADDRESS itself");
-    } else if answers.contains(&None) && leader(&answers).is_none() {
+    if answers.contains(&None) && leader(&answers).is_none() {
         eprintln!(
             "note: if {} is only cut off from the unreachable servers, they may still have a quorum; check them before \
              you recover the cluster",
@@ -133,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_named_and_does_not_count_for_quorum() {
-        let text = table(&[json!({"name": "s1", "id": 1})], &[Some(json!({"diskFull": "the disk of s1 is full"}))]);
+        let status = json!({"stall": {"name": "disk-full"}, "diskFull": "the disk of s1 is full"});
+        let text = table(&[json!({"name": "s1", "id": 1})], &[Some(status)]);
         for part in [" disk-full ", "\nthe disk of s1 is full\n", "0 of 1 voting servers can write; writes fail"] {
             assert!(text.contains(part), "{text}");
         }

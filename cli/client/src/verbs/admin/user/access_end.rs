@@ -6,11 +6,7 @@ use copepod_api::{Timestamp, time::rfc3339};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use crate::{
-    connection::Api,
-    error::{CliError, CliResult},
-    flags::moments::{self, TypedTime},
-};
+use crate::flags::moments::{self, TypedTime};
 
 #[derive(Clone, Copy, Debug)]
 pub enum AccessEnd {
@@ -37,29 +33,6 @@ impl AccessEnd {
         match self {
             AccessEnd::Never => Value::Null,
             AccessEnd::At(end) => json!(rfc3339(end)),
-        }
-    }
-
-    /// A cluster of version 0.2.0 would drop the field, and so grant access without an end.
-    pub async fn check_support(self, users: &Api<'_>, name: &str) -> CliResult {
-        if matches!(self, AccessEnd::Never) {
-            return Ok(());
-        }
-        let try_creating = async |metadata: Value| {
-            let spec = json!({"expires": self.field()});
-            let user = json!({"apiVersion": "copepod.io/v1", "kind": "User", "metadata": metadata, "spec": spec});
-            users.create(&user, true).await
-        };
-        // The user's own name comes first, because a refusal quotes it.
-        let created = match try_creating(json!({"name": name})).await? {
-            Err(exists) if exists.code() == 409 => try_creating(json!({"generateName": "sample-"})).await??,
-            created => created?,
-        };
-        match created["spec"]["expires"].is_string() {
-            true => Ok(()),
-            false => {
-                Err(CliError::new("this cluster does not support --until").hint("upgrade it with `copepod upgrade`"))
-            }
         }
     }
 }
