@@ -60,7 +60,7 @@ pub struct OutageChecks {
 pub struct CheckedRebootPlan {
     #[serde(flatten)]
     pub plan: RebootPlan,
-    /// Whether the effects include the `OutageChecks`. Servers of version 0.4.0 do not make them.
+    /// Says that the effects include the `OutageChecks`. Clients of the previous release warn without it.
     #[serde(default)]
     pub is_checked: bool,
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_api::{
-    Key, Object, Status, StatusResult, Timestamp,
+    Gate, Key, Object, Status, StatusResult, Timestamp,
     reboots::{RebootAbility, RebootCommand, RebootOrder, RebootPlan, RebootRequest, RollingReboot},
     resource::NODES,
 };
@@ -33,7 +33,8 @@ impl ClusterUpgrades {
 
         match command {
             RebootCommand::Plan(request) => {
-                self.plan(view, request).await.map(|plan| json!(CheckedRebootPlan { plan, is_checked: true }))
+                let is_checked = Gate::ImpliedCapabilities.is_needed();
+                self.plan(view, request).await.map(|plan| json!(CheckedRebootPlan { plan, is_checked }))
             }
             RebootCommand::Start(request) => {
                 self.start_reboot(&view, request, user).await.map(|started| json!(started))
