@@ -57,8 +57,6 @@ pub struct AcmeStatus {
     /// `None` if ACME is off.
     pub directory: Option<String>,
     pub email: Option<String>,
-    /// The leader's own flags override the cluster's setting.
-    pub is_from_flags: bool,
     pub is_rehearsal: bool,
     /// A sentence about each open order.
     pub orders: Vec<String>,

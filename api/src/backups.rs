@@ -27,7 +27,7 @@ pub use self::{
     selector::ClaimSelector,
 };
 use crate::{
-    ClusterLevel, Timestamp,
+    Timestamp,
     time::{self, cron::Schedule},
 };
 
@@ -95,8 +95,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl BackupScheduleOptions {
-    pub const LEVEL: ClusterLevel = ClusterLevel::THREE;
-
     pub fn are_used(&self) -> bool {
         !is_default(self)
     }

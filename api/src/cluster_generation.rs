@@ -40,7 +40,7 @@ impl ClusterGeneration {
     }
 
     /// How many recoveries and restores have led to a revision.
-    pub fn jumps_before(revision: Revision) -> u64 {
+    fn jumps_before(revision: Revision) -> u64 {
         revision.0 / Self::REVISION_JUMP
     }
 

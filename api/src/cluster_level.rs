@@ -19,16 +19,6 @@ use crate::{Request, RequestAction, User};
 pub struct ClusterLevel(pub u32);
 
 impl ClusterLevel {
-    /// Version 0.1.0, which knows no levels.
-    pub const ONE: ClusterLevel = ClusterLevel(1);
-    /// Version 0.2.0.
-    pub const TWO: ClusterLevel = ClusterLevel(2);
-    /// Version 0.3.0.
-    pub const THREE: ClusterLevel = ClusterLevel(3);
-    /// Version 0.4.0.
-    pub const FOUR: ClusterLevel = ClusterLevel(4);
-    /// Version 0.5.0.
-    pub const FIVE: ClusterLevel = ClusterLevel(5);
     /// The level of the previous release, which is the lowest at which this binary runs a cluster.
     pub const OLDEST: ClusterLevel = ClusterLevel(5);
     /// The level of a new cluster.
@@ -37,7 +27,7 @@ impl ClusterLevel {
     /// The release that introduced `OLDEST`. Earlier clients, agents and servers are refused.
     pub const PREVIOUS_RELEASE: &str = "0.5.0";
 
-    /// The level is a key of an ordinary ConfigMap, so that servers of version 0.1.0 replicate it.
+    /// The level is a key of this ConfigMap.
     pub const NAMESPACE: &str = "kube-system";
     pub const CONFIG_MAP: &str = "copepod-upgrade";
     pub const KEY: &str = "level";
@@ -48,8 +38,9 @@ impl ClusterLevel {
     /// ConfigMap of `ClusterNetwork`, which clusters from before level 3 lack.
     pub const FOUNDING_KEY: &str = "foundingLevel";
 
-    /// Fails below the level `needed`, with a message for whoever asked for `what`.
-    pub fn require(self, needed: ClusterLevel, what: &str) -> Result<(), String> {
+    /// Fails until the cluster has reached the gate's level, with a message for whoever asked for `what`.
+    pub fn require(self, gate: Gate, what: &str) -> Result<(), String> {
+        let needed = gate.level();
         if self >= needed {
             return Ok(());
         }
@@ -97,13 +88,27 @@ impl Gate {
 }
 
 impl Default for ClusterLevel {
+    /// The level of a state that records none, as version 0.1.0 left it.
     fn default() -> ClusterLevel {
-        ClusterLevel::ONE
+        ClusterLevel(1)
     }
 }
 
 impl fmt::Display for ClusterLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gate_opens_when_the_upgrade_is_finalized() {
+        for &gate in Gate::ALL {
+            assert_eq!(ClusterLevel::NEWEST.require(gate, "this"), Ok(()));
+            assert!(ClusterLevel::OLDEST.require(gate, "this").unwrap_err().contains("`copepod upgrade finalize`"));
+        }
     }
 }

@@ -143,7 +143,7 @@ pub struct DrainedWorkload {
 pub struct WorkloadMove {
     pub workload: DrainedWorkload,
     pub method: MoveMethod,
-    /// Whether its strategy and volumes allow a surge, which may still fail for lack of room.
+    /// It is sent only for `Gate::ImpliedCapabilities`.
     pub can_surge: bool,
     /// Why a less harmful method is not possible.
     pub reason: String,

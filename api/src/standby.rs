@@ -17,16 +17,13 @@ pub use self::{
     rounds::{SourceFacts, StandbyFailure, StandbyMember, StandbyMessage, StandbyRound},
     status::{STANDBY_CONDITION, StandbyReason, StandbyStatus},
 };
-use crate::{ClusterLevel, time};
+use crate::time;
 
 /// On a claim: the interval of its standby, or `off`. It overrides the parameter of its class.
 pub const STANDBY_ANNOTATION: &str = "copepod.io/standby";
 
 /// The same as a parameter of a local StorageClass.
 pub const STANDBY_PARAMETER: &str = "standby";
-
-/// Older agents would start the pods of a promoted volume from their journal.
-pub const STANDBY_LEVEL: ClusterLevel = ClusterLevel::THREE;
 
 /// Each round is a write to the cluster's state.
 const INTERVAL_MIN: Duration = Duration::from_secs(5);

@@ -168,9 +168,7 @@ pub struct StartedRelease {
     pub title: String,
     /// This is false if an existing release already has these manifests.
     pub is_new: bool,
-    /// Servers up to 0.3.0 do not send this field.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub warnings: Option<Vec<String>>,
+    pub warnings: Vec<String>,
 }
 
 impl<M> Default for ApplyRequest<M> {

@@ -383,14 +383,6 @@ pub enum VolumeStanding {
     Lost,
 }
 
-/// A client asks the leader to give a copy to a claim.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CopyAdoption {
-    pub id: String,
-    pub namespace: String,
-    pub claim: String,
-}
-
 /// A client asks the leader to delete a copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CopyDeletion {

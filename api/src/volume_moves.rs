@@ -67,13 +67,10 @@ impl PlannedMove {
     }
 }
 
-/// A line of the response to a move. The last one is `Done` or `Failed`.
+/// A line of the response to the deletion of a copy. The last one is `Done` or `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MoveReport {
-    Step(String),
-    /// Comes about once a second, and replaces the one before it.
-    Progress(String),
     /// Fills a silence, so that the client can tell a slow step from a dead leader.
     Alive,
     Done(String),

@@ -2,8 +2,7 @@
 //!
 //! Manifests hold the values of Secrets. In Secrets themselves, they are hidden and protected wherever those are.
 //!
-//! Joined in their order, the parts are a zstd stream. It can have several frames, so that releases can share parts,
-//! and a client of 0.3.0 still reads it.
+//! Joined in their order, the parts are a zstd stream. It can have several frames, so that releases can share parts.
 
 use std::io::{self, Read};
 
@@ -41,7 +40,7 @@ pub struct ReleaseContent {
     pub deletions: Vec<(RequestTarget, String)>,
     /// As `ReleaseOrder::source`.
     pub source: Value,
-    /// The objects that it changes, each with its state just before. Servers of 0.3.0 neither write nor read this.
+    /// The objects that it changes, each with its state just before. Releases that 0.3.0 stored do not have this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<(RequestTarget, PreviousState)>>,
 }

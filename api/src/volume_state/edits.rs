@@ -36,7 +36,7 @@ impl VolumeEdit {
 
     /// Makes the copy with this generation on `node` the volume, and lifts the holds that doubted the previous copy.
     pub fn switch_to(self, node: &str, generation: u64) -> Self {
-        self.node(node).generation(generation).created(true).verified().end_promotion().lost_node(None)
+        self.node(node).generation(generation).created(true).verified().end_promotion()
     }
 
     /// Holds the volume until `node` has made its standby the volume. Call this after `switch_to`.
@@ -126,10 +126,6 @@ impl VolumeEdit {
 
     pub fn missing_on(self, node: Option<&str>) -> Self {
         self.set(keys::MISSING_ON_KEY, node)
-    }
-
-    pub fn lost_node(self, node: Option<&str>) -> Self {
-        self.set(keys::LOST_NODE_KEY, node)
     }
 
     pub fn adopted_from(self, volume: Option<&str>) -> Self {

@@ -12,7 +12,6 @@ pub(super) const PROMOTING_KEY: &str = "local.copepod.io/promoting";
 pub(super) const HELD_KEY: &str = "local.copepod.io/held";
 pub(super) const UNVERIFIED_KEY: &str = "local.copepod.io/unverified";
 pub(super) const MISSING_ON_KEY: &str = "local.copepod.io/missing-on";
-pub(super) const LOST_NODE_KEY: &str = "local.copepod.io/lost-node";
 pub(super) const ADOPTED_FROM_KEY: &str = "local.copepod.io/adopted-from";
 pub(super) const STANDBY_NODE_KEY: &str = "local.copepod.io/standby-node";
 pub(super) const STANDBY_INTERVAL_KEY: &str = "local.copepod.io/standby-interval";

@@ -40,8 +40,6 @@ pub struct VolumeMarks<'a> {
     pub unverified_since: Option<u64>,
     /// The node on which the leader found the directory missing.
     pub missing_on: Option<&'a str>,
-    /// The lost node from which an unfinished restore has taken the volume.
-    pub lost_node: Option<&'a str>,
     /// The name of the PV whose files this volume has adopted, for example after an undo.
     pub adopted_from: Option<&'a str>,
     /// The node of the standby. It is set before that node gets any data.
@@ -85,7 +83,6 @@ impl<'a> VolumeMarks<'a> {
             held: volume.annotation(keys::HELD_KEY),
             unverified_since: unverified.map(|text| text.parse().unwrap_or(UNREADABLE_GENERATION)),
             missing_on: volume.annotation(keys::MISSING_ON_KEY),
-            lost_node: volume.annotation(keys::LOST_NODE_KEY),
             adopted_from: volume.annotation(keys::ADOPTED_FROM_KEY),
             standby_node: volume.annotation(keys::STANDBY_NODE_KEY),
             leftovers: volume.annotation(keys::LEFTOVERS_KEY).unwrap_or_default(),
@@ -115,7 +112,6 @@ impl<'a> VolumeMarks<'a> {
             || self.is_promoting != other.is_promoting
             || self.held != other.held
             || self.unverified_since != other.unverified_since
-            || self.lost_node != other.lost_node
             || self.standby_node != other.standby_node
     }
 

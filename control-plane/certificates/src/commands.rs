@@ -37,7 +37,6 @@ impl CertificateEndpoint for CertificateCommands {
             let status = AcmeStatus {
                 directory: settings.as_ref().map(|settings| settings.directory.url.clone()),
                 email: settings.and_then(|settings| settings.email),
-                is_from_flags: false,
                 is_rehearsal: view.is_rehearsal(),
                 orders: orders
                     .map(|(_, order)| format!("{}: {}", order.namespace, order.state_with_next_attempt()))

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use copepod_api::{
-    ClusterGeneration, ClusterLevel, CollectMap, EncodedObject, Key, Object, Op, Precondition, Timestamp,
+    ClusterGeneration, CollectMap, EncodedObject, Key, Object, Op, Precondition, Timestamp,
     backups::RESTORES_NAMESPACE,
     json::set_field,
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
@@ -120,7 +120,6 @@ pub fn check_backup(source: &mut dyn Read) -> Result<BackupSummary, BackupError>
 /// The state in a backup.
 pub struct SavedState {
     pub summary: BackupSummary,
-    pub level: ClusterLevel,
     pub objects: ViewObjects,
 }
 
@@ -134,7 +133,7 @@ impl SavedState {
 /// Like `check_backup`, but keeps the objects in memory.
 pub fn read_backup(source: &mut dyn Read) -> Result<SavedState, BackupError> {
     let (summary, view) = read_with(source, copepod_replica::read_snapshot_view)?;
-    Ok(SavedState { summary, level: view.level(), objects: ViewObjects(view) })
+    Ok(SavedState { summary, objects: ViewObjects(view) })
 }
 
 fn read_with<T>(
@@ -377,7 +376,7 @@ mod tests {
         let (view, stopped) = prepare(saved_state(), &[], RestorePurpose::Rehearsal, now).unwrap();
 
         assert_eq!(stopped.jobs, ["shop/migration", "shop/today"]);
-        assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (ClusterLevel::OLDEST, 0, 0));
+        assert_eq!((view.level(), view.count(&NODES), view.count(&PODS)), (copepod_api::ClusterLevel::OLDEST, 0, 0));
         assert!(matches!(prepare(view, &[], RestorePurpose::Recovery, now), Err(BackupError::OfRehearsal)));
         assert!(matches!(prepare(View::default(), &[], RestorePurpose::Rehearsal, now), Err(BackupError::NotIsolated)));
     }
@@ -387,7 +386,7 @@ mod tests {
         fn check(view: View, purpose: RestorePurpose) -> Result<(), BackupError> {
             let taken = Timestamp::UNIX_EPOCH;
             let summary = BackupSummary { cluster: "c".to_owned(), taken, revision: 0, n_objects: 0, n_bytes: 0 };
-            SavedState { summary, level: view.level(), objects: ViewObjects(view) }.check_restorable(&[], purpose)
+            SavedState { summary, objects: ViewObjects(view) }.check_restorable(&[], purpose)
         }
         let rehearsal = rehearsal::isolate(saved_state(), Timestamp::UNIX_EPOCH).unwrap();
 

@@ -266,7 +266,7 @@ impl View {
     pub fn level(&self) -> ClusterLevel {
         let stored = self.get::<ConfigMap>(ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
         let level = stored.and_then(|stored| stored.data.as_ref()?.get(ClusterLevel::KEY)?.parse().ok());
-        level.map_or(ClusterLevel::ONE, ClusterLevel)
+        level.map(ClusterLevel).unwrap_or_default()
     }
 
     /// Whether this is a restored copy that must not act on the outside world.

@@ -76,7 +76,7 @@ pub struct ClusterUpgrades {
 struct StoredUpgrade {
     level: ClusterLevel,
     state: UpgradeState,
-    /// `None` in a cluster that version 0.1.0 created, until the first write.
+    /// `None` until the state of version 0.1.0 is converted.
     revision: Option<Revision>,
 }
 
@@ -85,7 +85,8 @@ impl StoredUpgrade {
         let object = view.object(&Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP));
         let state =
             object.and_then(|object| serde_json::from_str(object.value()["data"][UpgradeState::KEY].as_str()?).ok());
-        StoredUpgrade { level: view.level(), state: state.unwrap_or_default(), revision: object.map(|it| it.revision) }
+        let revision = object.map(|object| object.revision);
+        StoredUpgrade { level: view.level(), state: state.unwrap_or_default(), revision }
     }
 }
 
@@ -123,15 +124,14 @@ impl ClusterUpgrades {
     /// Fails if the ConfigMap has changed since `stored` was read.
     async fn write(&self, stored: &StoredUpgrade) -> StatusResult<()> {
         let state = serde_json::to_string(&stored.state).map_err(Status::internal)?;
-        let mut patch = json!({"data": {ClusterLevel::KEY: stored.level.to_string(), UpgradeState::KEY: state}});
-        let mut requests = Vec::new();
-        match stored.revision {
-            Some(revision) => patch["metadata"] = json!({"resourceVersion": revision.to_string()}),
-            None => requests.push(stored.level.create()),
-        }
+        let revision = stored.revision.ok_or_else(|| Status::unavailable("the cluster's data is not converted yet"))?;
+        let patch = json!({
+            "metadata": {"resourceVersion": revision.to_string()},
+            "data": {ClusterLevel::KEY: stored.level.to_string(), UpgradeState::KEY: state},
+        });
         let user = User::system(ClusterLevel::WRITER);
-        requests.push(Request::merge::<ConfigMap>(&user, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch));
-        self.store.submit(requests).await.map_err(|status| match status.code() {
+        let request = Request::merge::<ConfigMap>(&user, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch);
+        self.store.submit(vec![request]).await.map_err(|status| match status.code() {
             // On this code the client repeats its command.
             409 => Status::unavailable("the state of the upgrade has just changed; try again"),
             _ => status,

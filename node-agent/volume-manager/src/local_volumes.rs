@@ -237,7 +237,7 @@ impl LocalVolumes {
         else {
             return Ok(());
         };
-        // Older servers keep no record, and neither does the journal of an older agent.
+        // A new volume has no record yet, and neither does one in a journal that an earlier release wrote.
         if VolumeMarks::of(volume).created.unwrap_or(has_run) && self.is_lost(volume) {
             let what = format!(
                 "the volume of PVC {name:?} is lost: directory {} is missing on node {node}; bring the directory back, \

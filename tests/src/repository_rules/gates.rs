@@ -10,7 +10,8 @@ use super::{
 };
 
 /// The files that may contain the number of a level: the table of gates, and readers of stored data.
-const MAY_NUMBER_LEVELS: &[&str] = &["api/src/cluster_level.rs", "control-plane/conversion/"];
+const MAY_NUMBER_LEVELS: &[&str] =
+    &["api/src/cluster_level.rs", "control-plane/conversion/", "node-agent/src/startup.rs"];
 
 fn expired(oldest: ClusterLevel) -> Vec<String> {
     let gates = Gate::ALL.iter().filter(|gate| gate.level() <= oldest);

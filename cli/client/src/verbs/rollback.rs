@@ -107,7 +107,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     }
     warn_of_unreverted_files(client, target).await;
     print_warnings(&answer.results, &[]);
-    for warning in answer.release.iter().flat_map(|release| release.warnings.iter().flatten()) {
+    for warning in answer.release.iter().flat_map(|release| &release.warnings) {
         eprintln!("warning: {}", plain(warning));
     }
     if wanted.is_none()

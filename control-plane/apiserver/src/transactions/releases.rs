@@ -122,7 +122,7 @@ pub async fn start(
     if !is_dry_run && !requests.is_empty() {
         write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
     }
-    Ok(Some(StartedRelease { name: format!("{project}-{number}"), number, title, is_new, warnings: Some(warnings) }))
+    Ok(Some(StartedRelease { name: format!("{project}-{number}"), number, title, is_new, warnings }))
 }
 
 /// Marks the workloads that restart as changed, and adds a result for each one that the client did not send.

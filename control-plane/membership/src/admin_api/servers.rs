@@ -8,7 +8,7 @@ use axum::{
     extract::{Path, State},
     response::Response,
 };
-use copepod_api::Status;
+use copepod_api::{Gate, Status};
 use copepod_replica::{MembershipChangeError, RaftMember};
 use copepod_rpc::{answer, refusal};
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ pub(super) async fn server_status(State(context): MembersApiState) -> Response {
         "diskFull": context.replica.full_disk(),
         "leader": role.leader.as_ref().map(member_to_json),
         "members": members,
-        "relays": true,
+        "relays": Gate::ImpliedCapabilities.is_needed(),
     });
     answer(200, &itself)
 }

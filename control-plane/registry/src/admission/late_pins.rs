@@ -76,7 +76,7 @@ fn workload<'a>(view: &'a View, namespace: &str, kind: &str, name: &str) -> Opti
     view.object(&Key::new(resource, namespace, name)).map(|object| &**object)
 }
 
-/// Returns whether this is a restart by kubectl or by a client of 0.3.0. `rollout undo` also changes the annotation,
+/// Returns whether this is a restart by kubectl. `rollout undo` also changes the annotation,
 /// but to an earlier time, or together with the pod spec.
 fn is_unresolved_restart(old: &Value, new: &Value) -> bool {
     let restarted_at = annotated_time(pod_template(new), RESTARTED_AT);

@@ -317,7 +317,7 @@ async fn delete_copy(client: &Client, copy: &ListedCopy) -> CliResult {
                 return Ok(());
             }
             MoveReport::Failed(why) => return Err(CliError::new(format!("failed to delete {label}: {why}"))),
-            _ => (),
+            MoveReport::Alive => (),
         }
     }
     Err(CliError::new("lost the connection to the leader").hint("`copepod volume list` shows the outcome"))

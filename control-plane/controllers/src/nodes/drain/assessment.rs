@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Object, Timestamp,
+    Gate, Object, Timestamp,
     drain::{DrainedWorkload, MoveMethod, MoveState, WorkloadMove},
 };
 use copepod_store::View;
@@ -57,7 +57,7 @@ pub fn first_entry(workload: DrainedWorkload, pods: &WorkloadPods<'_>, now: Time
     WorkloadMove {
         workload,
         method: MoveMethod::StartFirst,
-        can_surge: true,
+        can_surge: Gate::ImpliedCapabilities.is_needed(),
         reason: String::new(),
         state: MoveState::Queued,
         message: QUEUED.to_owned(),
@@ -188,7 +188,6 @@ impl<'v> ActiveMove<'v> {
             match limit {
                 Ok(limit) => self.surge_limit = self.surge_limit.min(limit),
                 Err(why) => {
-                    self.entry.can_surge = false;
                     self.fall_back(MoveMethod::StopFirst, why, now);
                     return;
                 }
