@@ -80,14 +80,18 @@ impl StateConverter {
     }
 }
 
-/// Returns when the state is up to date. It must be called on the leader.
+/// Returns when this term's conversion is done. It must be called on the leader.
+///
+/// A client can write an old form again afterwards, so the state may never become up to date during the term.
 pub async fn until_converted(store: &dyn ClusterStore) {
-    while !convert(&store.view(), Timestamp::now(), 0).txn.ops.is_empty() {
-        // The first write of a term starts the conversion, even if it is empty.
-        if let Err(status) = store.submit(Vec::new()).await {
-            tracing::error!("{}; no controller runs and no node is admitted meanwhile", status.message());
-            tokio::time::sleep(RETRY).await;
-        }
+    if convert(&store.view(), Timestamp::now(), 0).txn.ops.is_empty() {
+        return;
+    }
+
+    // The first write of a term starts the conversion, even if it is empty.
+    while let Err(status) = store.submit(Vec::new()).await {
+        tracing::error!("{}; no controller runs and no node is admitted meanwhile", status.message());
+        tokio::time::sleep(RETRY).await;
     }
 }
 
@@ -97,4 +101,49 @@ pub async fn hold_sessions(State(replica): State<Replica>, request: Request, nex
         return tonic::Status::unavailable("the cluster's data has not been converted to this version yet").into_http();
     }
     next.run(request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{EncodedObject, Key, Op, Precondition, Txn, resource::DEPLOYMENTS};
+    use copepod_apiserver::Webhooks;
+    use copepod_nodes::NodeHub;
+    use copepod_replica::{LocalReplicas, ReplicaConfig, ReplicaStart};
+    use copepod_rpc::NodeTunnels;
+    use copepod_writes::RaftClusterStore;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_old_form_that_is_written_after_the_conversion_does_not_hold_the_controllers() {
+        let dir = tempfile::tempdir().unwrap();
+        let (name, address) = ("s1".to_owned(), "s1:1".to_owned());
+        let data_dir = dir.path().to_owned();
+        let config = ReplicaConfig { id: 1, data_dir, name, address, start: ReplicaStart::Found, contacts: Vec::new() };
+        let replica = Replica::open(config, Arc::new(LocalReplicas::default()).transport(1)).unwrap();
+        let term = replica.role().wait_for(|role| role.leading).await.unwrap().term;
+
+        let keys = KeyDirectory::in_directory(dir.path().join("keys")).unwrap();
+        let converter = StateConverter { replica: replica.clone(), keys, backup_path: dir.path().join("backup") };
+        let webhooks = Webhooks::new(Arc::new(NodeTunnels::new(NodeHub::new())));
+        let store = RaftClusterStore::open_prepared(replica.clone(), webhooks, Some(converter.into_preparation()));
+        store.submit(Vec::new()).await.unwrap();
+
+        let annotations = json!({"copepod.io/stopped-from": "3"});
+        let deployment = json!({
+            "apiVersion": "apps/v1", "kind": "Deployment",
+            "metadata": {"namespace": "shop", "name": "web", "uid": "u", "annotations": annotations},
+        });
+        let key = Key::new(DEPLOYMENTS, "shop", "web");
+        let txn =
+            Txn { ops: vec![Op::Put { key, body: EncodedObject::encode(&deployment), expect: Precondition::Absent }] };
+        let (view, now) = (replica.view(), Timestamp::now());
+        let next = view.apply(&txn, now).unwrap();
+        replica.propose(term, txn, now, &view, next).await.unwrap().unwrap();
+        assert!(!convert(&store.view(), now, 0).txn.ops.is_empty());
+
+        tokio::time::timeout(Duration::from_secs(60), until_converted(&*store)).await.unwrap();
+        replica.shutdown().await;
+    }
 }
