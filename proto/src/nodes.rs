@@ -32,7 +32,7 @@ pub struct JoinRequest {
     /// PEM. The key never leaves the node; the server decides subject and validity.
     #[prost(string, tag = "3")]
     pub certificate_request: ::prost::alloc::string::String,
-    /// The agent listens to what the cluster's network is like. Others know one that all clusters had of old.
+    /// Whether the agent takes the cluster's network from the reply. Only servers of 0.5.0 read it.
     #[prost(bool, tag = "4")]
     pub knows_networks: bool,
 }

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use copepod_api::{
-    ClusterNetwork, Key, Object, Request, User,
+    Key, Object, Request, User,
     node::restriction::NODE_SERVICE_USER,
     resource::{NODES, SECRETS},
     validation::names,
@@ -67,18 +67,6 @@ pub async fn admit(
     issuer.admit(view, &join_request.token)?;
     node_key::check_not_ended(view, certificate_request)?;
     names::dns_subdomain(name).map_err(|why| Status::invalid_argument(format!("node name {name:?}: {why}")))?;
-    let network = view.network();
-    // Agents do not need the range of node ports.
-    let usual = ClusterNetwork { node_ports: network.node_ports, ..ClusterNetwork::default() };
-    if !join_request.knows_networks
-        && let Some((part, is)) = network.first_difference(&usual.settings())
-    {
-        return Err(Status::invalid_argument(format!(
-            "{part} is {is} in this cluster, which this agent version does not support; install the servers' \
-             version, {}, on this machine",
-            env!("CARGO_PKG_VERSION"),
-        )));
-    }
     let token = JoinTokens::parse(&join_request.token).map_err(|error| Status::unauthenticated(error.to_string()))?;
     let secret = view.object(&Key::new(SECRETS, JoinTokens::NAMESPACE, token.secret_name().as_str()));
     let secret = secret
@@ -169,11 +157,9 @@ mod tests {
 
     use copepod_api::{
         EncodedObject, Op, Patch, Precondition, RequestAction, Resource, Revision, Timestamp, Txn, WriteResponse,
-        object::typed::resource_of,
     };
     use copepod_identity::{CertificateAuthority, JoiningRole};
     use copepod_store::{Cursor, cluster_store::BoxFuture};
-    use k8s_openapi::api::core::v1::ConfigMap;
     use serde_json::Value;
     use tonic::Code;
 
@@ -290,7 +276,7 @@ mod tests {
 
         async fn join(&self, token: &str, name: &str, request: &str) -> Result<(), (Code, String)> {
             let (token, node_name, certificate_request) = (token.into(), name.into(), request.into());
-            let asked = JoinRequest { token, node_name, certificate_request, knows_networks: false };
+            let asked = JoinRequest { token, node_name, certificate_request, ..JoinRequest::default() };
             let admitted = admit(self, &self.view(), self, &asked).await;
             admitted.map_err(|status| (status.code(), status.message().to_owned()))
         }
@@ -340,20 +326,6 @@ mod tests {
         let token = cluster.token(&JoinTokenTerms::default());
         assert_eq!(cluster.join(&token, "n2", &request(&key)).await.unwrap_err().0, Code::PermissionDenied);
         assert_eq!(may_connect(&hash, 1), Err(Code::AlreadyExists));
-    }
-
-    #[tokio::test]
-    async fn agents_that_know_one_network_only_are_kept_from_another() {
-        let (cluster, key) = (Cluster::new(), rcgen::KeyPair::generate().unwrap());
-        let token = cluster.token(&JoinTokenTerms::default());
-        let config_map = Key::new(resource_of::<ConfigMap>(), ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP);
-        let own = json!({"metadata": {"name": ClusterNetwork::CONFIG_MAP}, "data": {"clusterCIDR": "10.42.0.0/16"}});
-        cluster.put(config_map, &own);
-        let (code, why) = cluster.join(&token, "n1", &request(&key)).await.unwrap_err();
-        assert_eq!((code, why.contains("10.42.0.0/16")), (Code::InvalidArgument, true), "{why}");
-        let asked =
-            JoinRequest { token, node_name: "n1".into(), certificate_request: request(&key), knows_networks: true };
-        admit(&cluster, &cluster.view(), &cluster, &asked).await.unwrap();
     }
 
     #[tokio::test]
