@@ -224,8 +224,11 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     let claim = claim.ok_or_else(|| {
         CliError::new(format!("{} does not know its claim", describe(copy))).hint("create a PVC, and pass --claim NAME")
     })?;
+    let mut replaces_files = false;
     for (claim, copy) in [(claim, copy)].iter().chain(&others) {
-        warn_of_losses(&report, copy, &format!("{namespace}/{claim}"), args.dry_run);
+        let label = format!("{namespace}/{claim}");
+        warn_of_losses(&report, copy, &label, args.dry_run);
+        replaces_files |= displaced(&report, copy, &label).next().is_some();
     }
 
     // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
@@ -244,8 +247,7 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     // A person reviews every plan. A script needs --yes only if the plan replaces files and has a warning, for example
     // because it leaves out a PVC of the same pod.
     let can_ask = restarts::can_ask(args.yes);
-    let label = format!("{namespace}/{claim}");
-    if can_ask || !args.yes && displaced(&report, copy, &label).next().is_some() {
+    if can_ask || !args.yes && replaces_files {
         let plan = volume_operations::dry_run(client, namespace, &spec).await?;
         if can_ask || !plan.warnings.is_empty() {
             let mut lines = plan.message.lines().map(|line| line.trim().to_owned());
