@@ -266,7 +266,8 @@ class Operator:
         scene = self.scene
         words = shlex.split(command)
         if command == "restore":
-            words.append(scene.repository)
+            # The newest backup may be of the cluster that an earlier step has restored.
+            words += [scene.repository, "--yes"]
 
         self.stop(server)
         if not scene.machines.run_on(server, *words).ok:
