@@ -77,6 +77,8 @@ pub struct DeployPlan {
     pub images: ImageDigests,
     /// The live objects that are known to contain no value of a variable, by kind and name.
     pub without_values: BTreeSet<(String, String)>,
+    /// The manifests are for Kubernetes, so their probes and hooks may contain the values of variables.
+    pub is_portable: bool,
 }
 
 impl DeployIntent {
@@ -266,6 +268,7 @@ fn plan_compose(
 
     plan.notices = notices;
     plan.without_values = inline_values::objects_without(&live);
+    plan.is_portable = projects.iter().any(|project| !project.stored.is_on_copepod);
     plan.warnings = [warnings, of_images.unwrap_or_default()].concat();
     // Without all workloads, nobody knows what the others still use.
     if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs", "cronjobs"].contains(plural)) {

@@ -2,7 +2,7 @@
 //!
 //! The server hides the fields of Secrets. But a live object may still have values in its commands and files, and does
 //! not record which of its text came from a variable. The old values of such fields are shown only for the objects that
-//! the plan knows to have none.
+//! the plan knows to have none. New values are shown, except for the probes and hooks that Kubernetes needs them in.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,9 @@ pub fn hide_in_results(results: &mut [ApplyResult], plan: &DeployPlan) {
     let converted = converted(plan);
     for ApplyResult { place, fields, .. } in results {
         if let Some(&may_have_values) = converted.get(&[&*place.plural, &*place.namespace, &*place.name]) {
-            fields.as_array_mut().into_iter().flatten().for_each(|field| hide_field(field, may_have_values));
+            for field in fields.as_array_mut().into_iter().flatten() {
+                hide_field(field, may_have_values, plan.is_portable);
+            }
         }
     }
 }
@@ -34,7 +36,7 @@ pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, plan: &DeployPlan)
     for change in changes {
         let place = ["plural", "namespace", "name"].map(|field| text_at(change, field));
         if let Some(&may_have_values) = converted.get(&place) {
-            json::each(change, "fields").for_each(|field| hide_field(field, may_have_values));
+            json::each(change, "fields").for_each(|field| hide_field(field, may_have_values, plan.is_portable));
         }
     }
 }
@@ -49,7 +51,7 @@ fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], bool> {
     converted
 }
 
-fn hide_field(field: &mut Value, may_have_values: bool) {
+fn hide_field(field: &mut Value, may_have_values: bool, is_portable: bool) {
     let path = text_at(field, "path").to_owned();
 
     // A variable has moved into a Secret if it stays in the list and loses its value.
@@ -66,6 +68,9 @@ fn hide_field(field: &mut Value, may_have_values: bool) {
         if may_have_values || gains_reference {
             hide_matching(&path, before, may_have_been_secret);
         }
+    }
+    if is_portable && let Some(after) = field.get_mut("after") {
+        hide_matching(&path, after, is_exec_without_shell);
     }
 }
 
@@ -102,6 +107,12 @@ fn may_have_been_secret(path: &str, value: &Value) -> bool {
     is_file || is_command || is_variable
 }
 
+/// A kubelet expands no references in a probe or hook, so one that runs without a shell contains its values.
+fn is_exec_without_shell(path: &str, value: &Value) -> bool {
+    let has_no_shell = path.ends_with(".exec.command") && value.get(0).is_some_and(|program| program != "/bin/sh");
+    has_no_shell || path.ends_with(".exec.command[0]")
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -117,9 +128,9 @@ mod tests {
         for (path, before, after) in [
             ("spec.containers[0].args", json!(["-p", "SECRET"]), json!(["shown"])),
             ("spec.containers[0].args[0]", json!("SECRET"), json!("shown")),
-            ("spec.containers[0].readinessProbe", probe, Value::Null),
+            ("spec.containers[0].readinessProbe", Value::Null, probe),
             ("spec.containers[0].readinessProbe.exec.command", json!(["SECRET"]), json!(["/bin/sh", "-c", "shown"])),
-            ("spec.containers[0].lifecycle.preStop.exec.command[0]", json!("SECRET"), json!("shown")),
+            ("spec.containers[0].lifecycle.preStop.exec.command[0]", json!("SECRET"), json!("SECRET")),
             ("spec.containers[0].env[1].value", json!("SECRET"), Value::Null),
             ("spec.containers[0].env[1].value", json!("shown"), json!("shown too")),
             ("spec.containers", json!([container]), json!([])),
@@ -130,7 +141,7 @@ mod tests {
             let mut field = json!({"path": path, "before": before, "after": after});
             let n_shown = field.to_string().matches("shown").count();
 
-            hide_field(&mut field, true);
+            hide_field(&mut field, true, true);
             let printed = field.to_string();
             assert!(!printed.contains("SECRET"), "{printed}");
             assert_eq!(printed.matches("shown").count(), n_shown, "{printed}");
@@ -149,7 +160,7 @@ mod tests {
             ("spec.template.metadata.annotations.compose.copepod.io/configuration", json!("a"), json!("b"), false),
         ] {
             let mut field = json!({"path": path, "before": before, "after": after});
-            hide_field(&mut field, false);
+            hide_field(&mut field, false, false);
 
             let before = if is_shown { before } else { json!(HIDDEN) };
             assert_eq!(field, json!({"path": path, "before": before, "after": after}));
