@@ -152,6 +152,14 @@ fn keys_become_fields_of_the_container() {
 }
 
 #[test]
+fn an_external_network_of_portable_objects_warns_of_other_namespaces() {
+    for is_external in [false, true] {
+        let all = web("networks: [edge]", &format!("networks: {{edge: {{external: {is_external}}}}}"));
+        assert_eq!(all["warnings"].to_string().contains("SERVICE.NAMESPACE"), is_external, "{all}");
+    }
+}
+
+#[test]
 fn variables_are_replaced() {
     for (written, value) in [
         ("$SET-${SET}", "set-set"),
@@ -240,7 +248,7 @@ fn networks_are_kept_apart() {
     let all = web("networks: [default, back], ports: ['80:8080']", rest);
     let policy = |name: &str| &all[format!("NetworkPolicy/shop-{name}")]["spec"];
     assert_eq!(policy("web")["ingress"][1], json!({"ports": [{"port": 8080, "protocol": "TCP"}]}));
-    assert_eq!(policy("db")["egress"][0]["to"], json!(policy("web")["ingress"][0]["from"].as_array().unwrap()[..3]));
+    assert_eq!(policy("db")["egress"][0]["to"], json!([policy("web")["ingress"][0]["from"][0]]));
     assert!(policy("off")["policyTypes"][1] == "Egress" && policy("off")["egress"].is_null());
     assert_eq!(pod(&web("", "  guest: {image: guest, network_mode: 'service:web'}"))["containers"][1]["name"], "guest");
 }

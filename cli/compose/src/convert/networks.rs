@@ -79,6 +79,10 @@ pub(super) fn add_names(project: &mut Project, pod: &mut Pod, service: &YamlNode
         project.add(at, "Service", &name, object)?;
     }
 
+    // Only Copepod's name server knows the remaining names.
+    if project.options.is_portable {
+        return Ok(());
+    }
     add_generated_name(project, service)?;
     join_networks(project, pod, service)
 }
@@ -171,7 +175,13 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
         let label = network.membership.label();
         pod.metadata["labels"][&label] = json!("true");
         peers.push(json!({"podSelector": {"matchLabels": {label.as_str(): "true"}}}));
-        peers.extend(foreign_peers(project, &label));
+
+        if !project.options.is_portable {
+            peers.extend(foreign_peers(project, &label));
+        } else if network.is_external() {
+            let limit = format!("names in the external network {} resolve only within one namespace", network.key);
+            project.warn(service, format!("{limit}; reach a service of another namespace as SERVICE.NAMESPACE"));
+        }
     }
 
     let is_internal = own.iter().all(|network| network.is_internal);
