@@ -73,6 +73,12 @@ pub fn ignored(top: &Path, paths: &[&str]) -> Option<BTreeSet<String>> {
     Some(listed.split_terminator('\0').filter_map(|path| path.strip_prefix(&prefix)).map(str::to_owned).collect())
 }
 
+/// Returns whether Git ignores a new file in a directory. The directory does not have to be readable.
+pub fn ignores_content(directory: &Path) -> bool {
+    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return false };
+    ignored(parent, &[&format!("{}/file", name.display())]).is_some_and(|paths| !paths.is_empty())
+}
+
 /// Returns the output of a Git command that succeeds.
 fn git(directory: &Path, words: &[&str]) -> Option<String> {
     git_with_input(directory, words, Stdio::null())

@@ -114,6 +114,8 @@ pub struct LocalTree {
     pub root: Option<LocalEntry>,
     /// The paths that could not be read, each with its error.
     pub unreadable: Vec<String>,
+    /// The same for paths that Git ignores, such as the data of a local container.
+    pub unreadable_ignored: Vec<String>,
     pub sender: u32,
     index: Option<BTreeMap<u64, IndexedFile>>,
     index_path: Option<PathBuf>,
@@ -225,12 +227,14 @@ impl LocalTree {
             ))
             .hint("copy the directory to a node, and mount it by its absolute path"));
         }
-        let Some(mut entry) = self.readable(source, self.entry(checkout, source, path)) else { return Ok(()) };
+        let Some(mut entry) = self.readable(checkout, source, self.entry(checkout, source, path)) else {
+            return Ok(());
+        };
 
         let mut names = Vec::new();
         if entry.kind == SentKind::Directory {
             let listed = fs::read_dir(source).and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
-            names = self.readable(source, listed);
+            names = self.readable(checkout, source, listed);
         }
         names.retain(|name: &std::ffi::OsString| self.includes_git || name != ".git");
         names.sort();
@@ -259,13 +263,22 @@ impl LocalTree {
     }
 
     /// Notes an error, and returns an empty value in its place.
-    fn readable<T: Default>(&mut self, source: &Path, outcome: io::Result<T>) -> T {
+    fn readable<T: Default>(&mut self, checkout: &Checkout, source: &Path, outcome: io::Result<T>) -> T {
         outcome.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                self.unreadable.push(format!("{}: {error}", source.display()));
+                // Git cannot list an unreadable directory either, so only its rules say what it ignores there.
+                let is_ignored = self.is_unlisted(source)
+                    && if source.is_dir() { git::ignores_content(source) } else { !checkout.has_entry(source) };
+                let paths = if is_ignored { &mut self.unreadable_ignored } else { &mut self.unreadable };
+                paths.push(format!("{}: {error}", source.display()));
             }
             T::default()
         })
+    }
+
+    /// Returns whether ignored files are treated differently, and this is not among the other untracked files.
+    fn is_unlisted(&self, source: &Path) -> bool {
+        self.unignored.as_ref().is_some_and(|others| !others.contains(source))
     }
 
     /// Returns `None` for sockets, pipes and devices.
@@ -296,7 +309,7 @@ impl LocalTree {
         entry.facts.shared = indexed.and_then(|indexed| indexed.shared);
         entry.is_touched = indexed.is_some_and(|indexed| indexed.stamp != stamp);
         entry.is_tracked = !metadata.is_dir() && checkout.has_entry(source);
-        entry.is_ignored = !entry.is_tracked && self.unignored.as_ref().is_some_and(|others| !others.contains(source));
+        entry.is_ignored = !entry.is_tracked && self.is_unlisted(source);
         Ok(Some(entry))
     }
 }
@@ -349,6 +362,29 @@ mod tests {
             let mut tree = LocalTree::default();
             tree.visit(&Checkout::default(), top.path(), b"", false).unwrap();
             assert_eq!(tree.counts_as_empty(SeedKind::Mirror), is_empty, "{name}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs git"]
+    fn unreadable_paths_that_git_ignores_are_listed_separately() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path();
+        assert!(std::process::Command::new("git").args(["init", "-q"]).arg(top).status().unwrap().success());
+        for (name, text) in [(".gitignore", "/db/\n/cache/*\n*.log"), ("app.log", ""), ("notes", "")] {
+            fs::write(top.join(name), text).unwrap();
+        }
+        for name in ["db", "cache", "site"] {
+            fs::create_dir(top.join(name)).unwrap();
+        }
+
+        for (name, is_ignored) in [("db", true), ("cache", true), ("app.log", true), ("site", false), ("notes", false)]
+        {
+            let mut tree = LocalTree { unignored: git::unignored_files(top), ..LocalTree::default() };
+            tree.readable::<()>(&Checkout::default(), &top.join(name), Err(io::ErrorKind::PermissionDenied.into()));
+
+            let counts = (tree.unreadable_ignored.len(), tree.unreadable.len());
+            assert_eq!(counts, if is_ignored { (1, 0) } else { (0, 1) }, "{name}");
         }
     }
 

@@ -31,6 +31,8 @@ use crate::{
     output::{abridged, plain, with_progress},
 };
 
+const MAKE_READABLE: &str = "make the files readable, or move them out of the project if the PVC already has them";
+
 pub struct SeedTransfer<'a> {
     pub seed: &'a ComposeSeed,
     pub namespace: String,
@@ -62,7 +64,9 @@ impl<'a> SeedTransfer<'a> {
             record.kind = RecordKind::Complete;
         } else {
             record = match SentRecord::read(&secrets, &seed.claim).await {
-                Err(error) if error.is_forbidden() && tree.entries.is_empty() => return Ok(None),
+                Err(error) if error.is_forbidden() && tree.entries.is_empty() && tree.unreadable.is_empty() => {
+                    return Ok(None);
+                }
                 Err(error) if error.is_forbidden() => {
                     return Err(CliError::new(format!("cannot send the changes in {shown}: {}", error.message))
                         .hint("nothing was changed; uploads need the role `edit`"));
@@ -113,7 +117,8 @@ impl<'a> SeedTransfer<'a> {
         let has_user = self.seed.has_user || owner.is_some_and(|user| user != 0 && Some(user) != os::user_id());
         let needs_owner = self.seed.is_new && has_user;
         let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
-        needs_owner || has_uploads || !self.changed.is_empty() || self.n_removed > 0
+        let has_changes = !self.changed.is_empty() || self.n_removed > 0;
+        needs_owner || has_uploads || has_changes || self.unreadable_to_send().is_some()
     }
 
     /// Returns whether the release changes files that a container may have changed too.
@@ -218,12 +223,18 @@ impl<'a> SeedTransfer<'a> {
     fn check_readable(&self) -> CliResult {
         let Some(first) = self.tree.unreadable.first() else { return Ok(()) };
         let hint = if self.is_exact() {
-            "nothing was changed; Docker's data often belongs to another user, so stop its containers and run this \
-             apply once with `sudo copepod --kubeconfig FILE`"
+            "Docker's data often belongs to another user, so stop its containers and run this apply once with \
+             `sudo copepod --kubeconfig FILE`"
         } else {
-            "nothing was changed; make the files readable, or move them out of the project if the PVC already has them"
+            MAKE_READABLE
         };
-        Err(CliError::new(format!("cannot read {first}")).hint(hint))
+        Err(CliError::new(format!("cannot read {first}")).hint(format!("nothing was changed; {hint}")))
+    }
+
+    /// Returns an unreadable path that Git ignores, unless a container is known to have written to the volume. After
+    /// that, such a path is not sent anyway.
+    fn unreadable_to_send(&self) -> Option<&String> {
+        self.tree.unreadable_ignored.first().filter(|_| !self.record.was_written())
     }
 
     /// Finds the changes of tracked files. Returns the keys of the files and directories that the release takes care of.
@@ -343,10 +354,13 @@ impl<'a> SeedTransfer<'a> {
 
     async fn merge(&mut self, pod: &ReceiverPod<'_>) -> CliResult {
         if !self.record.was_written()
-            && self.changed.iter().any(|entry| entry.is_ignored)
+            && (self.changed.iter().any(|entry| entry.is_ignored) || self.unreadable_to_send().is_some())
             && written::was_written(pod, self.seed, &self.record, &self.tracked.known).await?
         {
             self.record.set_written();
+        }
+        if let Some(path) = self.unreadable_to_send() {
+            return Err(CliError::new(format!("cannot read {path}")).hint(MAKE_READABLE));
         }
 
         let found = self.inspect(pod, self.changed.iter().map(|entry| &entry.path[..])).await?;
