@@ -17,6 +17,7 @@ use copepod_api::{
     time::rfc3339,
 };
 use copepod_store::{ClusterStore, View, WatchEventKind};
+use copepod_upgrades::BuildInfo;
 use serde_json::{Value, json};
 
 use self::left_behind::LeftBehind;
@@ -173,11 +174,15 @@ async fn write_readiness(store: &dyn ClusterStore, changed: Vec<Request>) {
 const BATCH_SIZE_MAX: usize = 100;
 
 /// Treats every node with a copepod agent as alive when this server begins to lead.
+///
+/// An agent that will be refused gets more time, even if no leader has refused it yet: without a session, it could not
+/// make a failed node Ready again.
 pub fn assume_alive(hub: &NodeHub, view: &View) {
     hub.adapt_heartbeat(view.count(&NODES));
+    let level = view.level();
     for node in view.objects(&NODES, None).filter(|node| is_ours(node)) {
         hub.assume_alive(node.key.name());
-        if status::is_refused(node) {
+        if !BuildInfo::named(node.meta.annotations.get(BuildInfo::ANNOTATION)).supports(level) {
             hub.note_refused(node.key.name());
         }
     }
@@ -226,7 +231,8 @@ fn next_look(hub: &NodeHub, nodes: &[Arc<Object>]) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::EncodedObject;
+    use copepod_api::{ClusterLevel, EncodedObject, resource::CONFIG_MAPS};
+    use copepod_binaries::running_build;
 
     use super::*;
 
@@ -247,20 +253,30 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_for_the_next_attempt_of_a_refused_agent_but_not_after_its_replacement() {
-        let conditions = json!([
-            {"type": "Ready", "status": "True"},
-            {"type": "AssignmentsNotApplied", "status": "True", "reason": "AgentVersionRefused"},
-        ]);
-        let status = json!({"conditions": conditions, "nodeInfo": {"kubeletVersion": "v1.36.0+copepod.0.4.0"}});
-        let value = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "status": status});
-        let node = Object::store(Key::new(NODES, "", "n1"), &EncodedObject::encode(&value), Revision(1)).unwrap();
+    fn a_new_leader_waits_longer_for_an_agent_that_it_will_refuse_but_not_after_its_replacement() {
+        let stored = |key, value: Value| Object::store(key, &EncodedObject::encode(&value), Revision(1)).unwrap();
+        let node = |name: &str, build: Option<String>| {
+            let annotations = BTreeMap::from_iter(build.map(|build| (BuildInfo::ANNOTATION, build)));
+            let metadata = json!({"name": name, "annotations": annotations});
+            let status = json!({"nodeInfo": {"kubeletVersion": "v1.36.0+copepod"}});
+            let value = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status});
+            stored(Key::new(NODES, "", name), value)
+        };
+        let level = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": ClusterLevel::CONFIG_MAP},
+            "data": {"level": ClusterLevel::OLDEST.to_string()}});
+        let objects = [
+            stored(Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP), level),
+            node("unrecorded", None),
+            node("old", Some("copepod 0.4.0 a amd64 1-4".to_owned())),
+            node("current", Some(running_build().to_string())),
+        ];
         let hub = NodeHub::new();
 
-        assume_alive(&hub, &View::restore(Revision(1), Timestamp::UNIX_EPOCH, [node]));
-        assert!((20..=34).contains(&hub.remaining_grace("n1").unwrap().as_secs()));
+        assume_alive(&hub, &View::restore(Revision(1), Timestamp::UNIX_EPOCH, objects));
+        let waits_longer = |name| hub.remaining_grace(name).unwrap() > Duration::from_secs(20);
+        assert_eq!(["unrecorded", "old", "current"].map(waits_longer), [true, true, false]);
 
-        hub.close(&hub.open("n1", tokio::sync::mpsc::channel(1).0), true);
-        assert_eq!(hub.remaining_grace("n1"), Some(Duration::ZERO));
+        hub.close(&hub.open("old", tokio::sync::mpsc::channel(1).0), true);
+        assert_eq!(hub.remaining_grace("old"), Some(Duration::ZERO));
     }
 }

@@ -282,7 +282,7 @@ pub fn refused_agent(node: &Object, user: &User, why: &str, now: &str) -> Option
 }
 
 /// Whether the node's conditions say that its agent is refused for its version.
-pub fn is_refused(node: &Object) -> bool {
+fn is_refused(node: &Object) -> bool {
     conditions(node).iter().any(|it| it["type"] == CONDITION_BEHIND && it["reason"] == AGENT_REFUSED)
 }
 
