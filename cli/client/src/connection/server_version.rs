@@ -31,13 +31,16 @@ const VERSION_PATH: &str = "/version";
 /// What `copepod version` and `copepod upgrade` use. They are the way out for a cluster that is refused.
 const UNCHECKED_PATHS: [&str; 2] = [VERSION_PATH, "/copepod/v1/upgrade"];
 
-/// How long a read waits for the check. The level comes from the leader, and some reads must work without one.
-const READ_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The prefixes of POST requests that any server answers without a leader, and that mean the same at every level.
+const LEADERLESS_PATHS: [&str; 3] = ["/copepod/v1/audit", "/copepod/v1/log-level", "/copepod/v1/servers/"];
+
+/// How long a request that may work without a leader waits for the check. The level comes from the leader.
+const BRIEF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct ServerCheck {
     has_passed: AtomicBool,
-    /// Whether a check after a read got no answer. Only changes try again.
+    /// Whether a brief check got no answer. Only changes that need a leader try again.
     is_postponed: AtomicBool,
 }
 
@@ -57,11 +60,11 @@ impl Client {
     }
 
     /// Fails only for a server that is known to be too old.
-    async fn check_server_after_read(&self) -> CliResult {
+    async fn check_server_briefly(&self) -> CliResult {
         if self.accepts_server() || self.server_check.is_postponed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        match timeout(READ_CHECK_TIMEOUT, self.check_server()).await {
+        match timeout(BRIEF_CHECK_TIMEOUT, self.check_server()).await {
             Ok(Ok(())) => (),
             Ok(Err(error)) if error.cause != Some(FailureCause::Unavailable) => return Err(error),
             _ => self.server_check.is_postponed.store(true, Ordering::Relaxed),
@@ -84,16 +87,21 @@ impl Client {
 impl KeepAliveConnection {
     /// Sends a request. The server is checked before a change, and after a read.
     pub(super) async fn request(&mut self, request: Request<Bytes>) -> CliResult<Response<Incoming>> {
-        let is_checked = !UNCHECKED_PATHS.contains(&request.uri().path());
+        let path = request.uri().path();
+        let is_checked = !UNCHECKED_PATHS.contains(&path);
         if is_checked && request.method() != Method::GET && !self.client.accepts_server() {
-            Box::pin(self.check_server()).await?;
+            if LEADERLESS_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
+                self.client.check_server_briefly().await?;
+            } else {
+                Box::pin(self.check_server()).await?;
+            }
         }
 
         let response = self.send_unchecked(request).await?;
         self.client.note_level(&response);
 
         if is_checked || response.status() == StatusCode::NOT_FOUND {
-            self.client.check_server_after_read().await?;
+            self.client.check_server_briefly().await?;
         }
         Ok(response)
     }
@@ -184,6 +192,8 @@ mod tests {
 
         let sending = async {
             let client = Client::with_tls(RestConfig::default(), ServerTrust::any().config());
+            // A brief check would dial, and this server has no address.
+            client.server_check.is_postponed.store(true, Ordering::Relaxed);
             let mut connection = client.start_http(Box::new(near)).await?;
             for (method, path) in requests {
                 connection.exchange(method.clone(), path, "text/plain", Bytes::new()).await?;
@@ -208,6 +218,16 @@ mod tests {
         ] {
             let (seen, message) = play(version, level, false, &changes).await;
             assert_eq!((&*seen, message.split(',').next().unwrap()), (paths, error), "{version}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_needs_no_leader_is_sent_while_the_level_is_unknown() {
+        let previous = format!("v1.36.0+copepod.{}", ClusterLevel::PREVIOUS_RELEASE);
+        for path in ["/copepod/v1/log-level?level=debug", "/copepod/v1/servers/s2/remove", "/copepod/v1/audit"] {
+            let requests = [(Method::POST, path), (Method::DELETE, "/a")];
+            let played = play(&previous, ClusterLevel::OLDEST.0, false, &requests).await;
+            assert_eq!(played, (format!("{path} /version /copepod/v1/apply /a"), String::new()));
         }
     }
 
