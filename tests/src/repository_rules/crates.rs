@@ -132,6 +132,7 @@ pub const CRATES: &[CrateRule] = &[
             "notifications",
             "audit",
             "store",
+            "conversion",
             "problems",
             "scheduler",
             "forecast",

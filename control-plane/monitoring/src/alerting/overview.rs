@@ -1,6 +1,8 @@
 //! Completes the overview of a cluster with what only servers know: their quorum, and the gaps in their checks.
 
 use copepod_alerts::{PlannedWork, StatusOverview, StatusQuestion, StatusVerdict};
+use copepod_api::ClusterLevel;
+use copepod_conversion::is_below_oldest_level;
 use copepod_replica::Replica;
 use copepod_store::LogStall;
 
@@ -21,6 +23,15 @@ pub(super) fn build(question: &StatusQuestion<'_>, survey: Survey, replica: &Rep
         unchecked.push(format!("this may be out of date, because this server is not ready: {stall}"));
     } else {
         unchecked.extend(survey.gap.map(str::to_owned));
+    }
+    if is_below_oldest_level(question.view) {
+        unchecked.push(format!(
+            "the cluster's data of level {} is not converted yet, so no controller runs and no node is admitted. That \
+             needs a quorum of servers with Copepod {} or later, and a backup that the leader writes first; see the \
+             servers' logs",
+            question.view.level(),
+            ClusterLevel::PREVIOUS_RELEASE
+        ));
     }
     if sees_machines && !survey.unchecked_servers.is_empty() {
         unchecked.push(format!("no report from {}; see `copepod server list`", survey.unchecked_servers.join(", ")));

@@ -90,6 +90,8 @@ fn nothing_is_converted_or_written_until_the_backup_is() {
     assert_eq!(server.get("configmap copepod-upgrade -n kube-system")["data"]["level"], "3");
     let refused = text(&server.run_as("admin", "create namespace new"));
     assert!(refused.contains("before-upgrade.backup cannot be written first"), "{refused}");
+    let status = text(&server.run_as("admin", "status -o json"));
+    assert!(status.contains("data of level 3 is not converted yet"), "{status}");
 
     std::fs::remove_dir(&obstacle).expect("removed");
     assert_is_converted(&server, "e29effba");
