@@ -40,7 +40,7 @@ export function alerts({ namespace, onEnd }) {
     }
     return rights.get(home);
   };
-  const homeOf = ({ object }) => [SILENCES.namespace, health.hasNamespaceSilences && object.namespace].filter(Boolean).find(mayWrite);
+  const homeOf = ({ object }) => [SILENCES.namespace, object.namespace].filter(Boolean).find(mayWrite);
   const item = (alert) => {
     const { name, severity, object, message, cure, since, silencedUntil } = alert;
     const state = silencedUntil ? h("span.dim", `silenced until ${moment(silencedUntil)}`) : homeOf(alert) && h("button", { onclick: () => silence(alert, homeOf(alert)) }, "Silence");

@@ -35,7 +35,7 @@ use std::io;
 
 pub use checker::{CHUNKS_MAX, ENTRIES_MAX, TreeChecker, TreeTotals};
 pub use consistency::{ConsistencyLevel, VolumeConsistency};
-pub use copepod_api::volume_moves::{DiskSpace, MoveReport, MoveRequest, PlannedMove, size_for_people};
+pub use copepod_api::volume_moves::{DiskSpace, MoveRequest, PlannedMove, size_for_people};
 pub use copepod_base::removal::remove_tree;
 pub use copy::ProgressCheck;
 pub use extract::{TreeExtractor, empty_directory, is_vacant, unfinished_tree};

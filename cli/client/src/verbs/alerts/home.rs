@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, refused_by_endpoint},
+    error::{CliResult, refused_by_endpoint},
 };
 
 /// The alerts of a namespace, or of all for an empty one, with receivers and silences.
@@ -25,15 +25,6 @@ pub async fn widest<'a>(client: &Client, verb: &str, plural: &str, name: &str, o
     });
     let answer = client.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).await??;
     Ok(if answer["status"]["allowed"] == true { ALERTS_NAMESPACE } else { own })
-}
-
-/// Fails if the servers would store something in this namespace and never read it.
-pub async fn require_read(client: &Client, home: &str) -> CliResult {
-    let answer = fetch(client, home).await?;
-    match answer["namespaceSettings"]["refusal"].as_str() {
-        Some(refusal) if home != ALERTS_NAMESPACE => Err(CliError::new(refusal)),
-        _ => Ok(()),
-    }
 }
 
 /// The namespace and the name in what `copepod alerts` lists as `NAME` or `NAMESPACE/NAME`.

@@ -129,7 +129,6 @@ pub async fn add(args: ReceiverArgs, client: &Client, namespace: Option<&str>) -
     names::dns_label(&name).context(format!("invalid name {name:?}"))?;
     let receiver = settings(args, client)?;
     let home = home_of(client, namespace).await?;
-    home::require_read(client, home).await?;
     let id = home::id(home, &name);
     if home != ALERTS_NAMESPACE {
         check_in_namespace(client, home, &id, &receiver).await?;
@@ -179,7 +178,6 @@ pub async fn remove(id: &str, client: &Client, namespace: Option<&str>) -> CliRe
 pub async fn test(id: &str, client: &Client, namespace: Option<&str>) -> CliResult {
     let (namespace, name) = home::split(id, namespace);
     let home = home_of(client, namespace).await?;
-    home::require_read(client, home).await?;
     let path = format!("/copepod/v1/alerts/test?namespace={}&name={}", encode(home), encode(name));
     let answer = client.post(&path, &json!({})).await??;
     let results = list(&answer["results"]);

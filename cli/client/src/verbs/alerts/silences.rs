@@ -76,7 +76,6 @@ pub async fn add(args: SilenceArgs, client: &Client, namespace: Option<&str>) ->
         ("", _) => ALERTS_NAMESPACE,
         _ => home_of(client, namespace).await?,
     };
-    home::require_read(client, home).await?;
     let namespace = if home == ALERTS_NAMESPACE { namespace } else { home };
     let (alert, comment) = (args.alert.unwrap_or_default(), args.comment.unwrap_or_default());
     let silence = AlertSilence { alert, namespace: namespace.to_owned(), object, until, comment };
