@@ -215,7 +215,7 @@ pub const CRATES: &[CrateRule] = &[
     pure("pods", &["api"]),
     impure("interfaces", &["api", "routes", "proto", "pods"]),
     impure("settings", &["api", "base", "interfaces"]),
-    impure("linux", &["interfaces"]),
+    impure("linux", &["base", "interfaces"]),
     impure("images", &["api", "base", "transport", "interfaces", "settings", "oci"]),
     impure("daemons", &["base", "linux"]),
     impure("network", &["base", "daemons", "primitives", "interfaces"]),

@@ -19,7 +19,9 @@ const PURE_MAY_USE: &[&str] = &[
     "x509-parser",
     "base64",
     "bytes",
+    "encoding_rs",
     "form_urlencoded",
+    "hex",
     "imbl",
     "ipnet",
     "jiff",
@@ -27,18 +29,20 @@ const PURE_MAY_USE: &[&str] = &[
     "k8s-openapi",
     "kube-core",
     "memchr",
+    "percent-encoding",
     "regex",
     "saphyr-parser",
     "semver",
     "serde",
     "serde_json",
     "sha2",
+    "strsim",
     "thiserror",
     "zstd",
 ];
 
 /// Maximum number of third-party crates: everybody who builds Copepod has to compile them.
-const CRATES_MAX: usize = 345;
+const CRATES_MAX: usize = 390;
 
 /// Crates that exist in several versions, because other crates need each of them.
 const IN_SEVERAL_VERSIONS: &[&str] = &[
@@ -54,6 +58,17 @@ const IN_SEVERAL_VERSIONS: &[&str] = &[
     "syn",
     "thiserror",
     "thiserror-impl",
+    // gix-index needs later versions of these than our other crates do.
+    "block-buffer",
+    "crypto-common",
+    "digest",
+    "gix-fs",
+    "jiff",
+    "jiff-core",
+    "lock_api",
+    "parking_lot",
+    "parking_lot_core",
+    "sha2",
 ];
 
 /// What the clippy.toml of a pure crate has to forbid at least.
