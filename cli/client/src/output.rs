@@ -6,9 +6,16 @@ use std::{fmt::Display, pin::pin, time::Duration};
 
 pub use copepod_api::json::{list, text};
 use serde_json::Value;
+use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops};
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How many unchanged lines are shown before and after a change of a text.
+const CONTEXT_LINES: usize = 3;
+
+/// How long to search for the shortest differences of an object's texts. After that they are correct, but longer.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Says on standard error what a command is busy with, once that takes long.
 pub async fn with_progress<T>(doing: impl Fn() -> String, work: impl Future<Output = T>) -> T {
@@ -101,8 +108,9 @@ pub fn table(rows: &[impl AsRef<[String]>]) -> String {
     TableColumns::default().format(rows)
 }
 
-/// Old and new values of fields. Of a text with several lines, such as a file in a ConfigMap, the part that differs.
+/// Old and new values of fields. Of a text with several lines, such as a file in a ConfigMap, the parts that differ.
 pub fn field_lines(fields: &Value) -> Vec<String> {
+    let deadline = Instant::now() + DIFF_TIMEOUT;
     let mut lines = Vec::new();
     for field in list(fields) {
         let (path, before, after) = (printable(&field["path"]), &field["before"], &field["after"]);
@@ -111,25 +119,36 @@ pub fn field_lines(fields: &Value) -> Vec<String> {
             .zip(after.as_str())
             .filter(|(before, after)| before.contains('\n') && after.contains('\n'))
         {
-            Some((before, after)) => {
-                let (before, after): (Vec<_>, Vec<_>) = (before.split('\n').collect(), after.split('\n').collect());
-                let n_first = before.iter().zip(&after).take_while(|(one, other)| one == other).count();
-                let (before, after) = (&before[n_first..], &after[n_first..]);
-                let n_last =
-                    before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
-                lines.push(format!("    {path}, from line {}:", n_first + 1));
-                for (sign, own) in [('-', before), ('+', after)] {
-                    lines.extend(
-                        own[..own.len() - n_last]
-                            .iter()
-                            .map(|line| format!("  {sign}   {}", line.replace(char::is_control, " "))),
-                    );
-                }
-            }
+            Some((before, after)) => lines.extend(hunk_lines(&path, before, after, deadline)),
             None => {
                 let values = [('-', before), ('+', after)].into_iter().filter(|(_, value)| !value.is_null());
                 lines.extend(values.map(|(sign, value)| plain(&format!("  {sign} {path}: {value}"))));
             }
+        }
+    }
+    lines
+}
+
+/// Returns each group of changed lines with its context, under a heading with its line number in the old text.
+fn hunk_lines(path: &str, before: &str, after: &str, deadline: Instant) -> Vec<String> {
+    // A final line feed that only one text has is shown as an empty line.
+    let (before, after) = before.strip_suffix('\n').zip(after.strip_suffix('\n')).unwrap_or((before, after));
+    let before: Vec<&str> = before.split('\n').collect();
+    let after: Vec<&str> = after.split('\n').collect();
+    let operations = capture_diff_slices_deadline(Algorithm::Myers, &before, &after, Some(deadline.into_std()));
+
+    let mut lines = Vec::new();
+    for hunk in group_diff_ops(operations, CONTEXT_LINES) {
+        let start = hunk.iter().map(|operation| operation.old_range().start).min().unwrap_or(0);
+        lines.push(format!("    {path}, from line {}:", start + 1));
+
+        for change in hunk.iter().flat_map(|operation| operation.iter_changes(&before, &after)) {
+            let sign = match change.tag() {
+                ChangeTag::Equal => ' ',
+                ChangeTag::Delete => '-',
+                ChangeTag::Insert => '+',
+            };
+            lines.push(format!("  {sign}   {}", change.value().replace(char::is_control, " ")));
         }
     }
     lines
@@ -154,14 +173,43 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_only_the_lines_that_differ_are_shown() {
+    fn a_change_of_a_file_is_shown_with_its_context() {
         let fields = json!([
             {"path": "data.conf", "before": "a\nb\nc\n", "after": "a\nx\ny\nc\n"},
             {"path": "spec.replicas", "before": null, "after": 2},
         ]);
         assert_eq!(
             field_lines(&fields),
-            ["    data.conf, from line 2:", "  -   b", "  +   x", "  +   y", "  + spec.replicas: 2"]
+            [
+                "    data.conf, from line 1:",
+                "      a",
+                "  -   b",
+                "  +   x",
+                "  +   y",
+                "      c",
+                "  + spec.replicas: 2"
+            ]
+        );
+    }
+
+    #[test]
+    fn distant_changes_are_separate_hunks() {
+        let before: String = (1..=200).map(|number| format!("<{number}>\n")).collect();
+        let after = before.replace("<3>", "three").replace("<198>\n", "");
+
+        let lines = field_lines(&json!([{"path": "f", "before": before, "after": after}]));
+        assert_eq!(
+            lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join("|"),
+            "f, from line 1:|<1>|<2>|-   <3>|+   three|<4>|<5>|<6>|f, from line 195:|<195>|<196>|<197>|-   <198>|<199>|<200>"
+        );
+    }
+
+    #[test]
+    fn after_the_deadline_a_difference_is_longer_but_complete() {
+        let past = Instant::now() - Duration::from_millis(1);
+        assert_eq!(
+            hunk_lines("f", "a\nb\nc\n", "x\nb\ny\n", past)[1..],
+            ["  -   a", "  -   b", "  -   c", "  +   x", "  +   b", "  +   y"]
         );
     }
 

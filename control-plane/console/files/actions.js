@@ -5,6 +5,7 @@
 
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { withCode } from "./commands.js";
+import { hunks } from "./diff.js";
 import { h } from "./dom.js";
 import { pinnedImages, plural, shortDigests, singular, yaml } from "./format.js";
 import { labelOf, place } from "./place.js";
@@ -59,14 +60,16 @@ async function plan(requests) {
 // Deleting one of these deletes data or other objects, so its name has to be typed.
 const HOLDERS = ["namespaces", "persistentvolumeclaims", "persistentvolumes", "customresourcedefinitions"];
 
-// The values of fields before and after. Of a text with several lines, the part that differs.
+// The values of fields before and after. Of a text with several lines, the parts that differ.
 export function fieldLines(fields = []) {
+  const shown = ([sign, line]) => h({ "-": "pre.removed", "+": "pre.added", " ": "pre" }[sign], `${sign} ${line}`);
   return fields.map(({ path, before, after }) => {
     const isTexts = typeof before === "string" && typeof after === "string" && `${before}${after}`.includes("\n");
     const [old, now] = [before, after].map((value) => (value === null || value === undefined ? [] : shortDigests(isTexts ? value : yaml(value).trim()).split("\n")));
-    while (old.length > 1 && now.length > 1 && old[0] === now[0]) [old, now].forEach((lines) => lines.shift());
-    while (old.length && now.length && old.at(-1) === now.at(-1) && old.length + now.length > 2) [old, now].forEach((lines) => lines.pop());
-    return h("div.field", h("code", path), old.map((line) => h("pre.removed", `- ${line}`)), now.map((line) => h("pre.added", `+ ${line}`)));
+    const parts = hunks(old, now);
+    // Digests may differ only in the part that is not shown.
+    if (!parts.length) return h("div.field", h("code", path), old.map((line) => shown(["-", line])), now.map((line) => shown(["+", line])));
+    return h("div.field", h("code", path), parts.flatMap(({ start, lines }) => [...(start > 1 ? [h("pre.dim", `from line ${start}:`)] : []), ...lines.map(shown)]));
   });
 }
 

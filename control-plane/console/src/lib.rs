@@ -44,6 +44,7 @@ const FILES: &[(&str, &[u8])] = files![
     "applications.js"
     "charts.js"
     "commands.js"
+    "diff.js"
     "dom.js"
     "editor.js"
     "facts.js"
@@ -107,7 +108,7 @@ fn compressed(bytes: &[u8]) -> Bytes {
 
 /// The same for both encodings, hence weak.
 fn tag(bytes: &[u8]) -> HeaderValue {
-    let hash: String = Sha256::digest(bytes).iter().take(12).map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&Sha256::digest(bytes)[..12]);
     HeaderValue::from_str(&format!("W/\"{hash}\"")).unwrap_or(HeaderValue::from_static("W/\"\""))
 }
 
