@@ -12,7 +12,9 @@ use std::{
 
 use clap::Args;
 use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
-use copepod_compose::{ComposeHost, ComposeProject, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, with_slashes};
+use copepod_compose::{
+    ComposeHost, ComposeProject, EnvFileUse, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, with_slashes,
+};
 use copepod_project::{
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
     manifest::ManifestText,
@@ -24,7 +26,7 @@ use super::{
     sources, tracked_tree,
 };
 use crate::{
-    error::{CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext},
     os::{self, checkout::Checkout, limited_input},
 };
 
@@ -118,6 +120,21 @@ impl ComposeOptions {
         Ok(ProjectInput::of_files(recording, Rc::new(Machine { only }), origin))
     }
 
+    /// Fails if Git's index cannot tell which of a project's files are tracked.
+    pub(super) fn check_git(&self, texts: &[ManifestText]) -> CliResult {
+        if texts.iter().any(|text| download::is_address(&text.name)) {
+            return Ok(());
+        }
+
+        // A project from a pipe is in the working directory.
+        let files = texts.iter().map(|text| Path::new(&text.name));
+        let files = files.map(|path| if path.is_file() { path } else { Path::new(".") });
+        for path in files.chain(self.env_files.iter().map(PathBuf::as_path)) {
+            check_index(path).map_err(CliError::new)?;
+        }
+        Ok(())
+    }
+
     /// The files of the project in a directory; nothing if it has none.
     pub fn files_of(&self, directory: &Path) -> Vec<PathBuf> {
         let usual = files_of(directory);
@@ -163,6 +180,15 @@ impl ComposeHost for Machine {
         text.map(|text| Some(text.text)).map_err(|error| error.message)
     }
 
+    fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
+        let text = self.text(path)?;
+        // It may be in another repository than the project.
+        if text.is_some() && usage == EnvFileUse::Service {
+            check_index(path)?;
+        }
+        Ok(text)
+    }
+
     fn is_file(&self, path: &Path) -> bool {
         self.only.is_none() && path.is_file()
     }
@@ -171,6 +197,7 @@ impl ComposeHost for Machine {
         if self.only.is_some() || top.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             return Ok(None);
         }
+        check_index(top)?;
         let tree = MountedTree::list(top)?;
         if tree.is_truncated {
             return Err(format!("{} has more than {MOUNT_FILES_MAX} files and directories", top.display()));
@@ -202,6 +229,7 @@ impl ComposeHost for Machine {
     }
 
     fn is_tracked(&self, path: &Path) -> bool {
+        // Errors are reported when the files are read.
         self.only.is_none() && CHECKOUT.with(|checkout| checkout.tracks_all(path).unwrap_or(false))
     }
 
@@ -218,7 +246,7 @@ impl ComposeHost for Machine {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return false };
         let Ok(directory) = os::canonical(directory) else { return false };
 
-        self.is_tracked(&path) && CHECKOUT.with(|checkout| checkout.has_entry(&directory.join(name)))
+        self.is_tracked(&path) && CHECKOUT.with(|checkout| checkout.has_entry(&directory.join(name)).unwrap_or(false))
     }
 
     fn is_same_file(&self, one: &Path, other: &Path) -> bool {
@@ -235,6 +263,10 @@ impl ComposeHost for Machine {
     fn is_too_large(&self, path: &Path) -> bool {
         self.only.is_none() && MountedTree::list(path).is_ok_and(|tree| tree.is_too_large())
     }
+}
+
+fn check_index(path: &Path) -> Result<(), String> {
+    CHECKOUT.with(|checkout| checkout.check(path)).map_err(|error| error.to_string())
 }
 
 /// Once for each file, although a conversion reads it several times.

@@ -30,29 +30,36 @@ const HEAD_BYTES: u64 = 256;
 pub struct Checkout(RefCell<BTreeMap<PathBuf, Rc<GitIndex>>>);
 
 impl Checkout {
+    /// Fails if a path is in a repository whose index cannot be read.
+    pub fn check(&self, path: &Path) -> io::Result<()> {
+        // Whoever reads the path reports that it is missing.
+        let Ok(path) = os::canonical(path) else { return Ok(()) };
+        self.index_for(&path).map(drop)
+    }
+
     /// The mode and the content that a container is to see. `path` is canonical.
     pub fn file(&self, path: &Path, metadata: &Metadata, content: Vec<u8>) -> io::Result<(u32, Vec<u8>)> {
         match os::file_mode(metadata) {
             Some(mode) => Ok((mode, content)),
-            None => as_on_linux(self.entry(path).as_ref(), content),
+            None => as_on_linux(self.entry(path)?.as_ref(), content),
         }
     }
 
     /// The mode of a file on a system that has none.
     pub fn mode(&self, path: &Path) -> io::Result<u32> {
-        Ok(mode(self.entry(path).as_ref(), &head(path)?))
+        Ok(mode(self.entry(path)?.as_ref(), &head(path)?))
     }
 
     /// The tracked scripts below a directory that cannot start on Linux, as their first line ends with CRLF.
     pub fn scripts_with_crlf(&self, directory: &Path) -> Vec<PathBuf> {
-        let Some((top, index)) = self.index_for(directory) else { return Vec::new() };
+        let Ok(Some((top, index))) = self.index_for(directory) else { return Vec::new() };
         let paths = index.paths().map(|path| top.join(path)).filter(|path| path.starts_with(directory));
         paths.filter(|path| head(path).is_ok_and(|head| is_script_with_crlf(&head))).collect()
     }
 
     /// Whether Git has the file as a script that is not executable, as it records every new file on Windows.
     pub fn is_idle_script(&self, path: &Path, content: &[u8]) -> bool {
-        content.starts_with(b"#!") && self.entry(path).is_some_and(|entry| !entry.is_executable())
+        content.starts_with(b"#!") && matches!(self.entry(path), Ok(Some(entry)) if !entry.is_executable())
     }
 
     /// Returns whether Git tracks a file, or all files of a directory that has more than placeholders.
@@ -67,7 +74,7 @@ impl Checkout {
                     pending.extend(Some(entry?.path()).filter(|child| !child.ends_with(".git")));
                 }
             } else if path == top || !copepod_compose::is_placeholder(&copepod_compose::with_slashes(&path)) {
-                if self.entry(&path).is_none() {
+                if self.entry(&path)?.is_none() {
                     return Ok(false);
                 }
                 has_content = true;
@@ -79,8 +86,9 @@ impl Checkout {
     /// Returns what Git tracks at and below a canonical path, also in submodules, or `None` outside a repository. Fails
     /// if the checkout is sparse there, or is missing a submodule.
     pub fn tracked_below(&self, path: &Path) -> Result<Option<Vec<PathBuf>>, String> {
-        // An index that is empty or cannot be read does not show that files were removed.
-        let Some((top, index)) = self.index_for(path).filter(|(_, index)| index.paths().next().is_some()) else {
+        let index = self.index_for(path).map_err(|error| error.to_string())?;
+        // An empty index does not show that files were removed.
+        let Some((top, index)) = index.filter(|(_, index)| index.paths().next().is_some()) else {
             return Ok(None);
         };
 
@@ -93,7 +101,10 @@ impl Checkout {
 
             if tracked.is_submodule() && entry.join(".git").exists() {
                 found.extend(self.tracked_below(&entry)?.unwrap_or_default());
-            } else if tracked.is_submodule() || tracked.is_skipped && entry.symlink_metadata().is_err() {
+            } else if tracked.is_submodule()
+                || tracked.is_sparse_directory()
+                || tracked.is_skipped && entry.symlink_metadata().is_err()
+            {
                 return Err(format!("{} is not checked out", entry.display()));
             } else if entry.starts_with(path) {
                 found.push(entry);
@@ -103,33 +114,35 @@ impl Checkout {
     }
 
     /// Returns whether a path is in a repository.
-    pub fn contains(&self, path: &Path) -> bool {
-        self.index_for(path).is_some()
+    pub fn contains(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.index_for(path)?.is_some())
     }
 
     /// Returns whether Git tracks a file or a link. Its directory must be canonical.
-    pub fn has_entry(&self, path: &Path) -> bool {
-        self.entry(path).is_some()
+    pub fn has_entry(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.entry(path)?.is_some())
     }
 
-    fn entry(&self, path: &Path) -> Option<GitIndexEntry> {
-        let (top, index) = self.index_for(path)?;
-        index.get(&copepod_compose::with_slashes(path.strip_prefix(top).ok()?)).cloned()
+    fn entry(&self, path: &Path) -> io::Result<Option<GitIndexEntry>> {
+        let Some((top, index)) = self.index_for(path)? else { return Ok(None) };
+        Ok(path.strip_prefix(top).ok().and_then(|name| index.get(&copepod_compose::with_slashes(name)).cloned()))
     }
 
-    fn index_for<'a>(&self, path: &'a Path) -> Option<(&'a Path, Rc<GitIndex>)> {
-        let top = path.ancestors().find(|directory| directory.join(".git").exists())?;
-        let mut indexes = self.0.borrow_mut();
-        let index = indexes.entry(top.to_owned()).or_insert_with(|| {
-            Rc::new(GitIndex::of_checkout(top).unwrap_or_else(|error| {
-                eprintln!(
-                    "warning: cannot read Git's index in {}: {error}; its files count as untracked",
-                    top.display()
-                );
-                GitIndex::default()
-            }))
-        });
-        Some((top, index.clone()))
+    /// Returns the top and the index of the checkout that has a path, or `None` outside a repository.
+    fn index_for<'a>(&self, path: &'a Path) -> io::Result<Option<(&'a Path, Rc<GitIndex>)>> {
+        let Some(top) = path.ancestors().find(|directory| directory.join(".git").exists()) else { return Ok(None) };
+        if let Some(index) = self.0.borrow().get(top) {
+            return Ok(Some((top, index.clone())));
+        }
+
+        let index = GitIndex::of_checkout(top).map(Rc::new).map_err(|error| {
+            io::Error::other(format!(
+                "cannot read Git's index in {}: {error}; repair the repository, or use a copy of the files without .git",
+                top.display()
+            ))
+        })?;
+        self.0.borrow_mut().insert(top.to_owned(), index.clone());
+        Ok(Some((top, index)))
     }
 }
 
@@ -177,6 +190,60 @@ mod tests {
 
     use super::*;
 
+    fn git(directory: &Path, arguments: &str) {
+        let mut command = Command::new("git");
+        command.args(["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]).args(arguments.split(' '));
+        let output = command.current_dir(directory).output().unwrap();
+        assert!(output.status.success(), "git {arguments}: {output:?}");
+    }
+
+    #[test]
+    #[ignore = "needs git"]
+    fn every_form_of_the_index_is_read() {
+        for format in ["sha1", "sha256"] {
+            let directory = tempfile::tempdir().unwrap();
+            let home = os::canonical(directory.path()).unwrap();
+            let [main, linked] = ["main", "linked"].map(|name| home.join(name));
+            git(&home, &format!("init --object-format={format} main"));
+            for name in ["kept/a", "kept/removed", "other/b"] {
+                fs::create_dir_all(main.join(name).parent().unwrap()).unwrap();
+                fs::write(main.join(name), name).unwrap();
+            }
+            git(&main, "add .");
+            git(&main, "commit -m first");
+
+            // The shared part of a split index keeps the removed entry, and does not get the added one.
+            git(&main, "update-index --split-index");
+            fs::write(main.join("kept/added"), "").unwrap();
+            git(&main, "-c splitIndex.maxPercentChange=100 update-index --add kept/added --force-remove kept/removed");
+            let tracked = Checkout::default().tracked_below(&main.join("kept"));
+            assert_eq!(tracked, Ok(Some(vec![main.join("kept/a"), main.join("kept/added")])), "{format}");
+
+            git(&main, "worktree add ../linked");
+            git(&linked, "sparse-checkout set --cone --sparse-index kept");
+            let checkout = Checkout::default();
+            let entry = checkout.entry(&linked.join("kept/a")).unwrap().unwrap();
+            assert!(entry.has_content(b"kept/a") && !entry.has_content(b"edited"), "{format}");
+            assert!(checkout.tracked_below(&linked.join("other")).unwrap_err().contains("is not checked out"));
+        }
+    }
+
+    #[test]
+    fn an_index_that_cannot_be_read_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = os::canonical(directory.path()).unwrap();
+        fs::create_dir(top.join(".git")).unwrap();
+        assert!(!Checkout::default().has_entry(&top.join("a")).unwrap());
+
+        fs::write(top.join(".git/index"), "damaged").unwrap();
+        assert!(Checkout::default().check(&top).unwrap_err().to_string().starts_with("cannot read Git's index"));
+        assert!(Checkout::default().has_entry(&top.join("a")).is_err());
+
+        fs::create_dir(top.join("moved")).unwrap();
+        fs::write(top.join("moved/.git"), "gitdir: ../gone\n").unwrap();
+        assert!(Checkout::default().check(&top.join("moved")).unwrap_err().to_string().contains("is missing"));
+    }
+
     #[test]
     fn without_git_the_content_decides() {
         let seen = |content: &[u8]| as_on_linux(None, content.to_vec()).unwrap();
@@ -197,10 +264,8 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "text").unwrap();
         }
-        for arguments in ["init", "add conf/a data mixed/old"] {
-            let output = Command::new("git").args(arguments.split(' ')).current_dir(&top).output().unwrap();
-            assert!(output.status.success(), "git {arguments}: {output:?}");
-        }
+        git(top.path(), "init");
+        git(top.path(), "add conf/a data mixed/old");
 
         for (name, expected) in [("conf", true), ("data", false), ("mixed", false), ("mixed/old", true)] {
             assert_eq!(Checkout::default().tracks_all(&top.path().join(name)).unwrap(), expected, "{name}");
@@ -218,10 +283,7 @@ mod tests {
         ];
         let directory = tempfile::tempdir().unwrap();
         let top = os::canonical(directory.path()).unwrap();
-        let git = |arguments: &str| {
-            let output = Command::new("git").args(arguments.split(' ')).current_dir(&top).output().unwrap();
-            assert!(output.status.success(), "git {arguments}: {output:?}");
-        };
+        let git = |arguments: &str| git(&top, arguments);
         git("init");
         for (name, text, mode) in committed {
             fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
@@ -241,7 +303,7 @@ mod tests {
                 let here = fs::read(&path).unwrap();
                 assert!(here.ends_with(b"\r\n"));
                 assert_eq!(checkout.is_idle_script(&path, &here), name == "init/sourced.sh");
-                let seen = as_on_linux(checkout.entry(&path).as_ref(), here).unwrap();
+                let seen = as_on_linux(checkout.entry(&path).unwrap().as_ref(), here).unwrap();
                 assert_eq!(seen, (mode, text.as_bytes().to_vec()), "{name} after {change}");
             }
             assert_eq!(checkout.scripts_with_crlf(&top.join("bin")), [top.join("bin/start")]);

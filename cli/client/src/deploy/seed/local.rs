@@ -145,8 +145,9 @@ impl LocalTree {
             return Ok(tree);
         }
         let checkout = Checkout::default();
+        let is_in_git = checkout.contains(&top).context(top.display())?;
         // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
-        if !seed.is_new && seed.kind == SeedKind::Writable && checkout.contains(&top) {
+        if !seed.is_new && seed.kind == SeedKind::Writable && is_in_git {
             tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
         }
         tree.visit(&checkout, &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;
@@ -268,7 +269,11 @@ impl LocalTree {
             if error.kind() != io::ErrorKind::NotFound {
                 // Git cannot list an unreadable directory either, so only its rules say what it ignores there.
                 let is_ignored = self.is_unlisted(source)
-                    && if source.is_dir() { git::ignores_content(source) } else { !checkout.has_entry(source) };
+                    && if source.is_dir() {
+                        git::ignores_content(source)
+                    } else {
+                        checkout.has_entry(source).is_ok_and(|is_tracked| !is_tracked)
+                    };
                 let paths = if is_ignored { &mut self.unreadable_ignored } else { &mut self.unreadable };
                 paths.push(format!("{}: {error}", source.display()));
             }
@@ -308,7 +313,7 @@ impl LocalTree {
         entry.facts.stamp = stamp;
         entry.facts.shared = indexed.and_then(|indexed| indexed.shared);
         entry.is_touched = indexed.is_some_and(|indexed| indexed.stamp != stamp);
-        entry.is_tracked = !metadata.is_dir() && checkout.has_entry(source);
+        entry.is_tracked = !metadata.is_dir() && checkout.has_entry(source)?;
         entry.is_ignored = !entry.is_tracked && self.is_unlisted(source);
         Ok(Some(entry))
     }

@@ -1,62 +1,69 @@
-//! Reads the modes and hashes in Git's index (gitformat-index(5)), as desktop programs for Git install no `git` command.
+//! Reads the modes and hashes in Git's index without the `git` command, which desktop programs for Git do not install.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
 
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN};
-
-/// Before the mode, an entry has two times, a device and an inode; after it, an owner, a group and a size.
-const BYTES_BEFORE_MODE: usize = 24;
-const BYTES_AFTER_MODE: usize = 12;
-
-const HAS_EXTENDED_FLAGS: u16 = 0x4000;
-
-/// One of the extended flags.
-const SKIP_WORKTREE: u16 = 0x4000;
+use gix_index::{
+    decode,
+    entry::{Flags, Mode},
+    hash::{self, ObjectId},
+};
 
 #[derive(Clone)]
 pub struct GitIndexEntry {
-    mode: u32,
-    blob: [u8; SHA1_OUTPUT_LEN],
+    mode: Mode,
+    blob: ObjectId,
     /// A sparse checkout leaves it out.
     pub is_skipped: bool,
 }
 
 impl GitIndexEntry {
     pub fn is_executable(&self) -> bool {
-        self.mode & 0o100 != 0
+        self.mode == Mode::FILE_EXECUTABLE
     }
 
     pub fn is_link(&self) -> bool {
-        self.mode == 0o120000
+        self.mode == Mode::SYMLINK
     }
 
     pub fn is_submodule(&self) -> bool {
-        self.mode == 0o160000
+        self.mode == Mode::COMMIT
+    }
+
+    /// Whether it stands for a directory whose files a sparse index does not list.
+    pub fn is_sparse_directory(&self) -> bool {
+        self.mode == Mode::DIR
     }
 
     pub fn has_content(&self, content: &[u8]) -> bool {
-        let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
-        hash.update(format!("blob {}\0", content.len()).as_bytes());
-        hash.update(content);
-        hash.finish().as_ref() == self.blob
+        let mut hasher = hash::hasher(self.blob.kind());
+        hasher.update(format!("blob {}\0", content.len()).as_bytes());
+        hasher.update(content);
+        hasher.try_finalize().is_ok_and(|blob| blob == self.blob)
     }
 }
 
 /// Entries by their paths below the top of the checkout, with slashes.
-#[derive(Default)]
 pub struct GitIndex(BTreeMap<String, GitIndexEntry>);
 
 impl GitIndex {
+    /// A repository to which nothing was added has no index file, and its index is empty.
     pub fn of_checkout(top: &Path) -> io::Result<GitIndex> {
-        let mut directory = top.join(".git");
-        // Worktrees and submodules name their directory in a file.
-        if directory.is_file() {
-            directory = top.join(fs::read_to_string(&directory)?.trim_start_matches("gitdir:").trim());
+        let directory = git_directory(top)?;
+        let options = decode::Options { thread_limit: Some(1), ..decode::Options::default() };
+        let file = gix_index::File::at_or_default(directory.join("index"), object_format(&directory)?, false, options)
+            .map_err(|error| io::Error::other(error.to_string()))?;
+
+        let mut entries = BTreeMap::new();
+        for entry in file.entries() {
+            let is_skipped = entry.flags.contains(Flags::SKIP_WORKTREE);
+            let path = String::from_utf8_lossy(entry.path(&file)).into_owned();
+            entries.insert(path, GitIndexEntry { mode: entry.mode, blob: entry.id, is_skipped });
         }
-        match fs::read(directory.join("index")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(GitIndex::default()),
-            bytes => GitIndex::parse(&bytes?).ok_or_else(|| io::Error::other("it is split, damaged, or not for SHA-1")),
-        }
+        Ok(GitIndex(entries))
     }
 
     pub fn get(&self, path: &str) -> Option<&GitIndexEntry> {
@@ -70,49 +77,40 @@ impl GitIndex {
     pub fn entries(&self) -> impl Iterator<Item = (&String, &GitIndexEntry)> {
         self.0.iter()
     }
+}
 
-    fn parse(bytes: &[u8]) -> Option<GitIndex> {
-        let mut rest = bytes.strip_prefix(b"DIRC")?;
-        let version = Some(u32::from_be_bytes(take(&mut rest)?)).filter(|version| (2..=4).contains(version))?;
-        let mut index = GitIndex::default();
-        let mut path = Vec::new();
-        for _ in 0..u32::from_be_bytes(take(&mut rest)?) {
-            let n_bytes_before = rest.len();
-            take::<BYTES_BEFORE_MODE>(&mut rest)?;
-            let mode = u32::from_be_bytes(take(&mut rest)?);
-            take::<BYTES_AFTER_MODE>(&mut rest)?;
-            let blob = take(&mut rest)?;
-            let flags = u16::from_be_bytes(take(&mut rest)?);
-            let is_skipped =
-                flags & HAS_EXTENDED_FLAGS != 0 && u16::from_be_bytes(take(&mut rest)?) & SKIP_WORKTREE != 0;
-            // Version 4 says how much of the path before this one to remove. The others have whole paths, and padding.
-            path.truncate(if version == 4 { path.len().checked_sub(take_number(&mut rest)?)? } else { 0 });
-            path.extend(rest.split_off(..rest.iter().position(|byte| *byte == 0)?)?);
-            rest.split_off(..if version == 4 { 1 } else { 8 - (n_bytes_before - rest.len()) % 8 })?;
-            // The flags repeat the length, which shows whether the entry was understood.
-            if path.is_empty() || usize::from(flags & 0xfff) != path.len().min(0xfff) {
-                return None;
-            }
-            index.0.insert(String::from_utf8_lossy(&path).into_owned(), GitIndexEntry { mode, blob, is_skipped });
-        }
-        // A split index has its other entries in another file.
-        (!rest.starts_with(b"link")).then_some(index)
+/// Returns the directory that has the index. In linked worktrees and submodules, `.git` is a file with its path.
+fn git_directory(top: &Path) -> io::Result<PathBuf> {
+    let dot_git = top.join(".git");
+    if !dot_git.is_file() {
+        return Ok(dot_git);
+    }
+
+    let directory = top.join(fs::read_to_string(&dot_git)?.trim_start_matches("gitdir:").trim());
+    if !directory.is_dir() {
+        return Err(io::Error::other(format!(".git refers to {}, which is missing", directory.display())));
+    }
+    Ok(directory)
+}
+
+/// Returns the setting `extensions.objectFormat`, because an index does not record the length of its hashes.
+fn object_format(directory: &Path) -> io::Result<hash::Kind> {
+    // Linked worktrees share the configuration of the main one.
+    let common = directory.join(text_or_empty(&directory.join("commondir"))?.trim());
+    let config = text_or_empty(&common.join("config"))?;
+
+    let mut settings = config.lines().filter_map(|line| line.split(['#', ';']).next()?.split_once('='));
+    let setting = settings.rfind(|(name, _)| name.trim().eq_ignore_ascii_case("objectformat"));
+    match setting.map(|(_, value)| value.trim().trim_matches('"')) {
+        None | Some("sha1") => Ok(hash::Kind::Sha1),
+        Some("sha256") => Ok(hash::Kind::Sha256),
+        Some(other) => Err(io::Error::other(format!("the object format {other} is not supported"))),
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    rest.split_off(..N)?.try_into().ok()
-}
-
-/// Seven bits a byte, the highest first. Each further byte also adds one.
-fn take_number(rest: &mut &[u8]) -> Option<usize> {
-    let mut number = 0_usize;
-    loop {
-        let [byte] = take(rest)?;
-        number += usize::from(byte & 0x7f);
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-        number = number.checked_add(1)?.checked_mul(128)?;
+fn text_or_empty(path: &Path) -> io::Result<String> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
     }
 }
