@@ -35,7 +35,7 @@ pub fn decrypt_backup_file(mut source: Box<dyn Read + Send>, password: &str) -> 
     (&mut source).take(HEAD_BYTES).read_to_end(&mut head)?;
 
     for password in password::spellings(password) {
-        let secret = PieceCipher::secret_of_password(password, &salt, ITERATIONS);
+        let secret = PieceCipher::secret_of_password(&password, &salt, ITERATIONS);
         let mut trial = BufReader::new(DecryptingReader::new(head.as_slice(), PieceCipher::from_secret(&secret)));
         if trial.fill_buf().is_ok() {
             let source = io::Cursor::new(head.clone()).chain(source);

@@ -1,7 +1,60 @@
-//! Tolerates whitespace that was added to the end of a password, for example by an editor.
+//! Tolerates the invisible characters that an editor may add to a password.
+//!
+//! Whitespace may follow it. A byte order mark may precede it: stored files, repositories and schedules have passwords
+//! that include the mark of their password file, which the client removes when it reads that file.
 
-/// Returns the spellings to try. The exact one comes first, because a backup may be encrypted with that whitespace.
-pub(crate) fn spellings(password: &str) -> impl Iterator<Item = &str> {
-    let trimmed = password.trim_end();
-    std::iter::once(password).chain((trimmed != password).then_some(trimmed))
+const MARK: char = '\u{feff}';
+
+/// Returns the spellings to try. The exact one comes first, because each attempt derives a key, which is slow.
+pub(crate) fn spellings(password: &str) -> Vec<String> {
+    let mut spellings = vec![password.to_owned(), format!("{MARK}{password}")];
+    spellings.extend(password.strip_prefix(MARK).map(str::to_owned));
+
+    if password.ends_with(char::is_whitespace) {
+        let trimmed: Vec<String> = spellings.iter().map(|spelling| spelling.trim_end().to_owned()).collect();
+        spellings.extend(trimmed);
+    }
+    spellings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{self, Cursor},
+        sync::Arc,
+    };
+
+    use crate::{BackupRepository, DirectoryStore, ENCRYPTED_BEGINNING, decrypt_backup_file, write_backup_file};
+
+    /// The stored password, the given one, and whether it opens the backup. A schedule may give one with a mark.
+    const CASES: [(&str, &str, bool); 5] = [
+        ("\u{feff}pw", "pw", true),
+        ("\u{feff}pw", "\u{feff}pw", true),
+        ("\u{feff}pw", "pw ", true),
+        ("pw", "\u{feff}pw", true),
+        ("\u{feff}pw", "other", false),
+    ];
+
+    #[test]
+    fn a_file_opens_with_and_without_a_byte_order_mark() {
+        for (stored, given, opens) in CASES {
+            let mut file = Vec::new();
+            write_backup_file(&mut file, Some(stored), |out| out.write_all(b"state")).unwrap();
+
+            let source = Cursor::new(file.split_off(ENCRYPTED_BEGINNING.len()));
+            let read = decrypt_backup_file(Box::new(source), given).and_then(io::read_to_string);
+            assert_eq!(read.is_ok_and(|read| read == "state"), opens, "{stored:?}, {given:?}");
+        }
+    }
+
+    #[test]
+    fn a_repository_opens_with_and_without_a_byte_order_mark() {
+        for (stored, given, opens) in CASES {
+            let directory = tempfile::tempdir().unwrap();
+            let store = Arc::new(DirectoryStore(directory.path().to_owned()));
+            BackupRepository::open_or_create(store.clone(), Some(stored)).unwrap();
+
+            assert_eq!(BackupRepository::open(store, Some(given)).is_ok(), opens, "{stored:?}, {given:?}");
+        }
+    }
 }

@@ -272,7 +272,7 @@ fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<
         return Err(malformed(format!("{name} is damaged")));
     }
 
-    let opened = password::spellings(password).find_map(|password| {
+    let opened = password::spellings(password).iter().find_map(|password| {
         let secret = PieceCipher::secret_of_password(password, &encryption.salt, encryption.iterations);
         let earlier = PieceCipher::from_secret(&secret).open(name.as_bytes(), &encryption.proof).ok()?;
         Some((secret, earlier))
