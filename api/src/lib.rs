@@ -35,7 +35,6 @@ pub mod network_limits;
 pub mod node;
 pub mod object;
 pub mod patch;
-pub mod percent_encoding;
 pub mod persistent_volumes;
 pub mod pod;
 pub mod port_claims;
@@ -76,6 +75,7 @@ pub use copepod_primitives::{
     surplus_over_fair_shares, with_causes,
 };
 pub use copepod_primitives::{CollectMap, RESPONSE_SECONDS, hex, join_first, keep_first, shell_word};
+pub use copepod_primitives::{InvalidText, decode_text, decode_text_lossy, percent_encoding, uuid_v4};
 pub use json::stored_value;
 pub use k8s_openapi;
 pub use kind::{Kind, Scope, Subresource, SubresourceMode, group_version};

@@ -30,8 +30,9 @@ use crate::Kind;
 use constraints::ValueConstraints;
 pub use constraints::pattern_error;
 pub use omitted::is_empty;
+pub use strsim::levenshtein as edit_distance;
 pub(crate) use validate::whole;
-pub use validate::{SchemaFindings, closest_name, edit_distance};
+pub use validate::{SchemaFindings, closest_name};
 
 /// The compiled schema of one kind. Compiling takes milliseconds, so callers keep it.
 #[derive(Debug)]

@@ -11,9 +11,12 @@ mod fair_share;
 mod hex;
 mod histogram;
 mod metrics_page;
+pub mod percent_encoding;
 mod request_counts;
 mod shell_word;
 mod short_lists;
+mod text;
+mod uuid;
 
 pub use backoff::Backoff;
 pub use collect_map::CollectMap;
@@ -25,3 +28,5 @@ pub use metrics_page::{MetricsPage, SampleLabels};
 pub use request_counts::{RESPONSE_SECONDS, RequestCounts, ResponseBuckets};
 pub use shell_word::shell_word;
 pub use short_lists::{join_first, keep_first};
+pub use text::{InvalidText, decode_text, decode_text_lossy};
+pub use uuid::uuid_v4;

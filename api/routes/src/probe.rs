@@ -38,5 +38,5 @@ impl SiteProbe {
 }
 
 fn mark(certificate: &[u8]) -> String {
-    certificate.iter().rev().take(MARK_BYTES).map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    hex::encode(certificate.iter().rev().take(MARK_BYTES).copied().collect::<Vec<u8>>())
 }

@@ -82,7 +82,7 @@ pub fn location(path: &str, hash: &str) -> String {
 
 /// The hash by which the index refers to a document.
 pub fn hash(document: &[u8]) -> String {
-    Sha512::digest(document).iter().map(|byte| format!("{byte:02X}")).collect()
+    crate::hex(&Sha512::digest(document)).to_ascii_uppercase()
 }
 
 /// `/apis/apps/v1`, or `/api/v1` for the core group.

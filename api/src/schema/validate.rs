@@ -380,26 +380,10 @@ pub fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Opt
     let wanted = name.to_lowercase();
     let edits_max = if name.len() <= 3 { 1 } else { 2 };
     known
-        .map(|known| (edit_distance(&wanted, &known.to_lowercase()), known))
+        .map(|known| (strsim::levenshtein(&wanted, &known.to_lowercase()), known))
         .filter(|(edits, known)| *edits <= edits_max && *edits < known.len())
         .min_by_key(|(edits, _)| *edits)
         .map(|(_, known)| known)
-}
-
-/// The edit distance between two names.
-pub fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, c) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, d) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(c != *d);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(row[j + 1] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]

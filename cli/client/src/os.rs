@@ -30,14 +30,19 @@ pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
     RawMode, allow_many_connections, canonical, change_time, create_directory, editor_command, file_mode, file_owner,
     home_directory, host_name, is_foreign_to_root, prepare_process, print_on_interrupt, read_at, read_input,
-    redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone, terminal_size,
-    user_id, window_changes,
+    redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone, user_id,
+    window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(windows)]
 use self::windows as system;
 use crate::error::{CliResult, ErrorContext};
+
+/// Returns the columns and rows of the terminal on standard output, standard error or standard input, in that order.
+pub fn terminal_size() -> Option<(u16, u16)> {
+    terminal_size::terminal_size().map(|(columns, rows)| (columns.0, rows.0))
+}
 
 /// Whether this system can have a server, a node or a local cluster.
 pub const RUNS_CLUSTERS: bool = cfg!(target_os = "linux");

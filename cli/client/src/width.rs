@@ -14,7 +14,7 @@ pub const DEFAULT_SIZE: (usize, usize) = (80, 24);
 
 /// Returns the columns and rows of the standard output, or `None` if it is not a terminal.
 pub fn terminal_size() -> Option<(usize, usize)> {
-    let reported = os::terminal_size().filter(|(columns, rows)| *columns > 0 && *rows > 0);
+    let reported = os::terminal_size();
     io::stdout().is_terminal().then(|| reported.map_or(DEFAULT_SIZE, |(columns, rows)| (columns.into(), rows.into())))
 }
 

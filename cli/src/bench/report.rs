@@ -28,13 +28,13 @@ pub fn rss(word: &str) -> f64 {
     mean(processes(word, |pid| field(format!("/proc/{pid}/status"), "VmRSS")))
 }
 
-/// The processor time that a process has taken so far, in the kernel too. `/proc` counts it in hundredths of a second.
+/// The processor time that a process has taken so far, in the kernel too.
 pub fn processor_time(word: &str) -> Duration {
     let ticks = processes(word, |pid| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum()
+        let stat = procfs::process::Process::new(pid.cast_signed()).ok()?.stat().ok()?;
+        Some(stat.utime + stat.stime)
     });
-    Duration::from_secs_f64(mean(ticks) / 100.0)
+    Duration::from_secs_f64(mean(ticks) / procfs::ticks_per_second() as f64)
 }
 
 pub fn pss(word: &str) -> f64 {

@@ -12,6 +12,7 @@ use std::{
     process::Command,
 };
 
+use copepod_api::shell_word;
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     os::paths,
@@ -107,11 +108,11 @@ pub fn sudo_hint_with(variables: &[(&str, OsString)]) -> String {
     if !variables.is_empty() {
         words.push("env".to_owned());
     }
-    words.extend(variables.iter().map(|(name, value)| format!("{name}={}", quoted(&value.to_string_lossy()))));
+    words.extend(variables.iter().map(|(name, value)| format!("{name}={}", shell_word(&value.to_string_lossy()))));
 
     let program = own_path().map_or_else(|_| "copepod".into(), PathBuf::into_os_string);
     let command = [program].into_iter().chain(env::args_os().skip(1));
-    words.extend(command.map(|word| quoted(&word.to_string_lossy())));
+    words.extend(command.map(|word| shell_word(&word.to_string_lossy())));
 
     format!("run it again with sudo: `sudo {}`", words.join(" "))
 }
@@ -217,15 +218,6 @@ fn own_path() -> CliResult<PathBuf> {
     env::current_exe().context("failed to find the copepod binary")
 }
 
-/// Quotes a word for a shell, if it needs that.
-fn quoted(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-=:,@".contains(letter)) {
-        return word.to_owned();
-    }
-
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,10 +266,5 @@ mod tests {
         for (command, program) in cases {
             assert_eq!(program_of(command), program.map(OsStr::new), "{command}");
         }
-    }
-
-    #[test]
-    fn a_hint_can_be_pasted_into_a_shell() {
-        assert_eq!(["/opt/copepod", "a b", "it's", ""].map(quoted), ["/opt/copepod", "'a b'", r"'it'\''s'", "''"]);
     }
 }

@@ -1,7 +1,6 @@
 //! Other processes: programs that are run to their end, and daemons that are found again later.
 
 use std::{
-    fs,
     io::Write,
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -71,15 +70,10 @@ impl TrackedProcess {
     }
 }
 
-/// Start time of a process in ticks since boot; `None` if it does not exist or has ended (proc(5), field 22).
+/// Start time of a process in ticks since boot; `None` if it does not exist or has ended.
 fn start_ticks(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    if matches!(state, "Z" | "X") {
-        return None;
-    }
-    fields.nth(18)?.parse().ok()
+    let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.starttime)
 }
 
 /// Runs a program and returns its output.

@@ -55,7 +55,7 @@ pub fn receivers(view: &View) -> BTreeMap<String, Result<AlertReceiver, String>>
 
 fn receiver(secret: &Object) -> Result<AlertReceiver, String> {
     let data = secret.decoded::<Secret>().map_err(|error| format!("invalid Secret: {error}"))?.data.unwrap_or_default();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').trim().to_owned();
+    let text = |bytes: &[u8]| copepod_api::decode_text_lossy(bytes).trim().to_owned();
     let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect_map();
     serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"))
 }

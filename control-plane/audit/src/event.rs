@@ -4,23 +4,14 @@ use copepod_api::{
     Timestamp,
     audit::{AuditEvent, AuditLevel, AuditStage, GAP_ANNOTATION},
     time::rfc3339_micro,
+    uuid_v4,
 };
 
 /// The event of a request that arrives now.
 pub fn begin_event(verb: &str, request_uri: &str) -> AuditEvent {
-    // A version 4 UUID.
-    let id = (rand::random::<u128>() & !(0xf << 76) & !(0b11 << 62)) | (4 << 76) | (0b10 << 62);
-    let mut audit_id = String::with_capacity(36);
-    for place in 0..32 {
-        if matches!(place, 8 | 12 | 16 | 20) {
-            audit_id.push('-');
-        }
-        audit_id
-            .push(b"0123456789abcdef"[usize::from(id.to_be_bytes()[place / 2] >> (4 - place % 2 * 4) & 0xf)].into());
-    }
     AuditEvent {
         api_version: "audit.k8s.io/v1".to_owned(),
-        audit_id,
+        audit_id: uuid_v4(rand::random()),
         request_uri: request_uri.to_owned(),
         verb: verb.to_owned(),
         request_received_timestamp: rfc3339_micro(Timestamp::now()),

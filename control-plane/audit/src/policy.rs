@@ -66,7 +66,7 @@ impl Default for AuditPolicy {
 impl AuditPolicy {
     /// Unknown fields are errors: a misspelled condition would make its rule match everything.
     pub fn parse(text: &str) -> Result<AuditPolicy, String> {
-        let documents = decode::documents(text.trim_start_matches('\u{feff}'), &DecodeLimits::default());
+        let documents = decode::documents(text, &DecodeLimits::default());
         let documents = documents.map_err(|error| error.to_string())?;
         let [document] = &documents[..] else { return Err("expected one Policy".to_owned()) };
         if let Some(duplicate) = document.duplicates.first() {

@@ -109,16 +109,13 @@ impl AuditWebhook {
         let body = [&begin[..], &events.join(&b',')[..], &b"]}"[..]].concat();
         let mut request = Request::post(self.url.clone()).header(header::CONTENT_TYPE, "application/json");
         if let Some(path) = &self.token_file {
-            let token = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.trim_matches(is_padding)));
+            let token = fs::read(path).and_then(|bytes| Ok(copepod_api::decode_text(&bytes)?.into_owned()));
+            let token = token.map_err(|error| format!("{}: {error}", path.display()))?;
+            request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.trim()));
         }
         let request = request.body(Full::new(Bytes::from(body))).map_err(|error| error.to_string())?;
         Ok(client.request(request).await.map_err(|error| error_chain(&error))?.status())
     }
-}
-
-fn is_padding(letter: char) -> bool {
-    letter.is_whitespace() || letter == '\u{feff}'
 }
 
 impl AuditLog {

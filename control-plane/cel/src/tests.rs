@@ -133,6 +133,8 @@ fn what_kubernetes_adds() {
         "isURL('/absolute') && !isURL('not a url') && url('https://e.org:99/').getPort() == '99'",
         "semver('1.10.0').isGreaterThan(semver('1.9.9')) && semver('1.0.0-rc.2').isLessThan(semver('1.0.0'))",
         "isSemver('1.0.0-a.1+b') && !isSemver('1.0') && !isSemver('01.0.0') && isSemver('v01.2', true)",
+        "isSemver('1.0.0-18446744073709551615') && !isSemver('1.0.0-18446744073709551616') && !isSemver('1.0.0-01')",
+        "semver('1.0.0+a').compareTo(semver('1.0.0+b')) == 0 && !isSemver(' 1.0.0') && !isSemver('1.0.0-')",
         "semver('1.2.3').minor() == 2 && semver('1.0.0-rc.9').compareTo(semver('1.0.0-rc.10')) == -1",
         "isIP('10.0.0.1') && ip('::1').isLoopback() && ip('10.0.0.1').family() == 4 && !isIP('10.0.0.256')",
         "cidr('10.1.0.0/16').containsIP('10.1.2.3') && !cidr('10.1.0.0/16').containsIP('10.2.0.1')",

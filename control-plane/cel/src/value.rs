@@ -2,7 +2,6 @@
 
 pub(crate) mod json;
 pub(crate) mod list;
-pub(crate) mod semver;
 pub(crate) mod time;
 pub(crate) mod url;
 

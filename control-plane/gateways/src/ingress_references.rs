@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use copepod_api::{
     CollectMap, Key, Object,
     certificates::pem,
+    decode_text_lossy,
     k8s_openapi::{
         api::{
             core::v1::{Secret, Service, ServicePort},
@@ -80,7 +81,7 @@ impl<'a> ResolvedIngress<'a> {
         let bytes = wanted.clone().map(|(key, value)| key.len() + value.0.len()).sum();
         Excess::size(&format!("the Secret {name}"), "it has", bytes, AUTH_FILE_BYTES_MAX)
             .map_err(|it| it.to_string())?;
-        Ok(wanted.map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into_owned())).collect_map())
+        Ok(wanted.map(|(key, value)| (key.clone(), decode_text_lossy(&value.0).into_owned())).collect_map())
     }
 
     fn read_users(&mut self) -> Result<(), String> {
@@ -237,7 +238,7 @@ fn traefik_protocol(service: &Object, port: Option<&ServicePort>) -> Option<(Bac
 }
 
 fn pem_in(data: &BTreeMap<String, String>, secret: &str, key: &str, label: &str) -> Result<String, String> {
-    let text = data.get(key).map_or("", |text| text.trim_start_matches('\u{feff}').trim());
+    let text = data.get(key).map_or("", |text| text.trim());
     match pem::blocks(text).is_ok_and(|blocks| blocks.iter().any(|block| block.label == label)) {
         true => Ok(format!("{text}\n")),
         false => Err(format!("the Secret {secret} needs a PEM block {label} in its key {key}")),

@@ -154,7 +154,8 @@ impl EncryptionKeySource {
             _ => return Ok(PieceCipher::PLAIN),
         };
         let bytes = fs::read(path).map_err(|error| error.to_string())?;
-        // Editors and password managers add line ends to a text.
+        // Editors and password managers add line ends to a text. A key may also be binary, and begin with the bytes of a
+        // UTF-16 mark, so `decode_text` would change the key of stored data.
         let key =
             str::from_utf8(&bytes).map_or(&bytes[..], |text| text.trim_start_matches('\u{feff}').trim().as_bytes());
         if key.len() < KEY_BYTES_MIN {

@@ -17,8 +17,9 @@ use copepod_api::{
     resource::{ENDPOINT_SLICES, NODES, SERVICE_CIDRS},
 };
 use copepod_backup::ObjectSource;
+use copepod_base::mounts::{self, MountInfo};
 
-/// The types of file systems that store their files on another machine, as `/proc/self/mounts` lists them.
+/// The types of file systems that store their files on another machine, as the table of mounts lists them.
 const NETWORK_FILE_SYSTEMS: &[&str] = &[
     "9p",
     "afs",
@@ -93,8 +94,7 @@ impl ClusterMachines {
             Some(_) => return None,
             None if !self.includes_this_one => return None,
             None => {
-                let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
-                if self.is_remote(&real_path(Path::new(place)), &String::from_utf8_lossy(&mounts)) {
+                if self.is_remote(&real_path(Path::new(place)), &mounts::read().unwrap_or_default()) {
                     return None;
                 }
                 "it is on a local disk"
@@ -110,18 +110,11 @@ impl ClusterMachines {
         address.is_loopback() && self.includes_this_one || self.addresses.iter().any(|range| range.contains(&address))
     }
 
-    /// Whether a path is on a share of a machine outside the cluster. `mounts` has the format of fstab(5).
-    fn is_remote(&self, path: &Path, mounts: &str) -> bool {
-        let candidates = mounts.lines().filter_map(|line| {
-            let mut fields = line.split(' ').skip(1);
-            let point = fields.next()?.replace("\\040", " ");
-            path.starts_with(&point).then_some((point.len(), fields.next()?, fields.next()?))
-        });
-
-        // Of several mounts at one point, the last is on top.
-        let Some((_, file_system, options)) = candidates.max_by_key(|(depth, ..)| *depth) else { return false };
-        let server = options.split(',').find_map(|option| option.strip_prefix("addr=")?.parse().ok());
-        NETWORK_FILE_SYSTEMS.contains(&file_system) && !server.is_some_and(|server| self.has(server))
+    /// Whether a path is on a share of a machine outside the cluster.
+    fn is_remote(&self, path: &Path, table: &[MountInfo]) -> bool {
+        let Some(mount) = mounts::containing(table, path) else { return false };
+        let server = mount.super_options.get("addr").and_then(|address| address.as_ref()?.parse().ok());
+        NETWORK_FILE_SYSTEMS.contains(&mount.fs_type.as_str()) && !server.is_some_and(|server| self.has(server))
     }
 }
 
@@ -154,19 +147,20 @@ mod tests {
 
     #[test]
     fn only_a_share_of_another_machine_is_remote() {
-        let mounts = "/dev/sda1 / ext4 rw 0 0
-/dev/sdb1 /second xfs rw 0 0
-systemd-1 /nas autofs rw 0 0
-nas:/b /nas nfs4 rw,clientaddr=192.0.2.1,addr=192.0.2.9 0 0
-tmpfs /nas/tmp tmpfs rw 0 0
-//box/b /my\\040box cifs rw,addr=192.0.2.9 0 0
-n1:/b /own nfs4 rw,addr=192.0.2.1 0 0";
+        let table = "1 0 8:1 / / rw - ext4 /dev/sda1 rw
+2 1 8:17 / /second rw - xfs /dev/sdb1 rw
+3 1 0:3 / /nas rw - autofs systemd-1 rw
+4 3 0:4 / /nas rw - nfs4 nas:/b rw,clientaddr=192.0.2.1,addr=192.0.2.9
+5 4 0:5 / /nas/tmp rw - tmpfs tmpfs rw
+6 1 0:6 / /my\\040box rw - cifs //box/b rw,addr=192.0.2.9
+7 1 0:7 / /own rw - nfs4 n1:/b rw,addr=192.0.2.1";
+        let table = mounts::parse(table.as_bytes()).unwrap();
 
         for path in ["/nas", "/nas/prod", "/my box/prod"] {
-            assert!(machines(true).is_remote(Path::new(path), mounts), "{path}");
+            assert!(machines(true).is_remote(Path::new(path), &table), "{path}");
         }
         for path in ["/backups", "/second/prod", "/nasty", "/nas/tmp/prod", "/own/prod"] {
-            assert!(!machines(true).is_remote(Path::new(path), mounts), "{path}");
+            assert!(!machines(true).is_remote(Path::new(path), &table), "{path}");
         }
     }
 

@@ -3,9 +3,10 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
+use copepod_base::mounts;
 use copepod_settings::thresholds::EvictionSignal;
 use nix::sys::statvfs::statvfs;
 
@@ -89,30 +90,7 @@ pub fn unwritable(directory: &Path, error: &io::Error, flag: &str) -> MachineChe
 }
 
 pub fn file_system_type(directory: &Path) -> String {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let table = mounts::read().unwrap_or_default();
     let directory = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
-    type_in(&mounts, &directory).unwrap_or("unknown type").to_owned()
-}
-
-/// The longest mount point wins, and of equal ones the last.
-fn type_in<'a>(mounts: &'a str, directory: &Path) -> Option<&'a str> {
-    let mount = |line: &'a str| {
-        let mut fields = line.split(' ').skip(1);
-        Some((PathBuf::from(fields.next()?.replace("\\040", " ")), fields.next()?))
-    };
-    let above = mounts.lines().filter_map(mount).filter(|(at, _)| directory.starts_with(at));
-    above.max_by_key(|(at, _)| at.components().count()).map(|(_, kind)| kind)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_is_on_the_innermost_and_latest_mount() {
-        let mounts =
-            "/dev/a / ext4 rw 0 0\npool /var/lib zfs rw 0 0\nhost:/x /var/lib nfs4 rw 0 0\nt /var/l tmpfs rw 0 0";
-        assert_eq!(type_in(mounts, Path::new("/var/lib/copepod")), Some("nfs4"));
-        assert_eq!(type_in(mounts, Path::new("/var/log")), Some("ext4"));
-    }
+    mounts::containing(&table, &directory).map_or("unknown type", |mount| &mount.fs_type).to_owned()
 }

@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::PathBuf};
 
+use caps::{CapSet, Capability};
 use copepod_network::trial::{self, NetworkFeature};
 use nix::{
     errno::Errno,
@@ -15,14 +16,13 @@ use crate::{CheckOutcome, MachineCheck, distribution::Distribution, scratch, thr
 pub const PRIVILEGES: &str = "privileges";
 pub const NAMESPACES: &str = "namespaces";
 
-/// With their numbers in capabilities(7).
-const CAPABILITIES: [(&str, u32); 6] = [
-    ("CAP_SYS_ADMIN", 21),
-    ("CAP_NET_ADMIN", 12),
-    ("CAP_MKNOD", 27),
-    ("CAP_CHOWN", 0),
-    ("CAP_SETUID", 7),
-    ("CAP_SETGID", 6),
+const CAPABILITIES: [Capability; 6] = [
+    Capability::CAP_SYS_ADMIN,
+    Capability::CAP_NET_ADMIN,
+    Capability::CAP_MKNOD,
+    Capability::CAP_CHOWN,
+    Capability::CAP_SETUID,
+    Capability::CAP_SETGID,
 ];
 
 /// With their names in `/proc/sys/user`.
@@ -36,9 +36,9 @@ const NAMESPACE_KINDS: [(&str, CloneFlags); 5] = [
 
 /// What everything else needs.
 pub fn try_basics(distribution: Distribution) -> Result<(), MachineCheck> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let held = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    if let Some((name, _)) = CAPABILITIES.iter().find(|(_, bit)| held.is_some_and(|held| held >> bit & 1 == 0)) {
+    if let Ok(held) = caps::read(None, CapSet::Effective)
+        && let Some(name) = CAPABILITIES.iter().find(|needed| !held.contains(needed))
+    {
         let fix = distribution.permit("run Copepod as root, with all capabilities");
         return Err(MachineCheck::failed(PRIVILEGES, format!("this process lacks the capability {name}"), fix));
     }

@@ -76,10 +76,7 @@ impl Rebooter {
 /// The kernel's boot ID and the start time of the first process. A system container may keep the ID when it reboots.
 fn boot_id() -> Option<String> {
     let kernel = Some(first_line(BOOT_ID)).filter(|id| !id.is_empty())?;
-    let stat = first_line(INIT_STAT);
-
-    // The start time is field 22, and the name in parentheses is field 2 (proc_pid_stat(5)).
-    let started = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
+    let started = procfs::process::Process::new(1).ok()?.stat().ok()?.starttime;
     Some(format!("{kernel}/{started}"))
 }
 

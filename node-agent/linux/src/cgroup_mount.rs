@@ -4,8 +4,9 @@
 //! good part of a pod's start. With the option (cgroup-v2.rst, since Linux 6.0) it does not wait, and forks and exits
 //! become slightly slower. The option applies to the whole machine, also if the controllers are those of version 1.
 
-use std::{fs, io, path::PathBuf};
+use std::{io, path::PathBuf};
 
+use copepod_base::mounts::{self, MountInfo};
 use nix::mount::{MsFlags, mount};
 
 const OPTION: &str = "favordynmods";
@@ -38,20 +39,24 @@ pub fn set_favordynmods(quick: bool) -> io::Result<()> {
     Ok(mount(None::<&str>, &mounted.at, None::<&str>, flags, Some(options.as_str()))?)
 }
 
-fn table() -> String {
-    fs::read_to_string("/proc/self/mountinfo").unwrap_or_default()
+fn table() -> Vec<MountInfo> {
+    mounts::read().unwrap_or_default()
 }
 
-/// Parses the table of mounts (proc_pid_mountinfo(5)).
-fn mounted(table: &str) -> Option<Cgroup2Mount> {
-    table.lines().find_map(|line| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let [kind, _, options] = file_system.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let [_, _, _, _, at, own, ..] = mount.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let flags = own.split(',').filter_map(flag).collect();
-        let options = options.split(',').filter(|option| !["rw", "ro"].contains(option)).map(str::to_owned).collect();
-        (kind == "cgroup2").then(|| Cgroup2Mount { at: at.into(), flags, options })
-    })
+fn mounted(table: &[MountInfo]) -> Option<Cgroup2Mount> {
+    let mount = table.iter().find(|mount| mount.fs_type == "cgroup2")?;
+    let flags = mount.mount_options.keys().filter_map(|option| flag(option)).collect();
+
+    let mut options = Vec::new();
+    for (name, value) in &mount.super_options {
+        match value {
+            Some(value) => options.push(format!("{name}={value}")),
+            None if name == "rw" || name == "ro" => (),
+            None => options.push(name.clone()),
+        }
+    }
+    options.sort();
+    Some(Cgroup2Mount { at: mount.mount_point.clone(), flags, options })
 }
 
 fn flag(option: &str) -> Option<MsFlags> {
@@ -78,9 +83,10 @@ mod tests {
             31 23 0:27 / /sys/fs/cgroup rw,nosuid,nodev,noexec,relatime shared:9 - cgroup2 cgroup2 \
             rw,nsdelegate,memory_recursiveprot\n";
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_RELATIME;
-        let options = vec!["nsdelegate".to_owned(), "memory_recursiveprot".to_owned()];
-        assert_eq!(mounted(table), Some(Cgroup2Mount { at: "/sys/fs/cgroup".into(), flags, options }));
-        assert_eq!(mounted("22 28 0:21 / /proc rw,relatime - proc proc rw\n"), None);
+        let options = vec!["memory_recursiveprot".to_owned(), "nsdelegate".to_owned()];
+        let table = mounts::parse(table.as_bytes()).unwrap();
+        assert_eq!(mounted(&table), Some(Cgroup2Mount { at: "/sys/fs/cgroup".into(), flags, options }));
+        assert_eq!(mounted(&table[..1]), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 use std::fs;
 
+use caps::{CapSet, Capability};
 use copepod_api::compose::lifecycle::{ULIMITS_ANNOTATION_PREFIX, Ulimit, Ulimits};
 use copepod_assignments::NodeView;
 use copepod_interfaces::ContainerImageConfig;
@@ -11,8 +12,6 @@ use k8s_openapi::api::core::v1::Pod;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::security_context::enforced_level;
-
-const CAP_SYS_RESOURCE: u64 = 1 << 24;
 
 const CAPPED_BY_POD_SECURITY: &str = "a higher limit needs a namespace with the Pod Security level privileged";
 const CAPPED_BY_AGENT: &str = "the agent runs without CAP_SYS_RESOURCE on the machine, so start it with a higher limit";
@@ -86,11 +85,9 @@ impl UlimitPolicy {
 
 /// Returns whether the agent can raise hard limits. The capability counts only in the machine's own user namespace.
 fn can_raise() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let held = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
     let is_nested =
         fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"]));
-    !is_nested && held.is_some_and(|held| held & CAP_SYS_RESOURCE != 0)
+    !is_nested && caps::has_cap(None, CapSet::Effective, Capability::CAP_SYS_RESOURCE).unwrap_or(false)
 }
 
 /// Returns the kernel's maximum for `nofile`, or the default of that maximum if it cannot be read.

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_base::entries_if_exists;
+use copepod_base::{
+    entries_if_exists,
+    mounts::{self, MountOptFields},
+};
 use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -77,15 +80,8 @@ fn resolve_parent(path: &Path) -> PathBuf {
 
 /// Reads the mounts at or below `root` from the kernel, which lists them by paths without links.
 fn listed_below(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let text = fs::read_to_string("/proc/self/mountinfo")?;
-    let mut found: Vec<PathBuf> = text
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|path| PathBuf::from(unescape(path)))
-        .filter(|path| path.starts_with(root))
-        .collect();
-    found.reverse();
-    Ok(found)
+    let points = mounts::read()?.into_iter().rev().map(|mount| mount.mount_point);
+    Ok(points.filter(|point| point.starts_with(root)).collect())
 }
 
 /// Whether something is mounted exactly at `path`.
@@ -98,17 +94,12 @@ pub fn is_mount(path: &Path) -> io::Result<bool> {
 /// the directory is private, the directory becomes a mount of its own, so that nothing else of the machine changes.
 pub fn make_shared(directory: &Path) -> io::Result<()> {
     let directory = directory.canonicalize()?;
-    let text = fs::read_to_string("/proc/self/mountinfo")?;
-    let above = text.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(4);
-        let point = PathBuf::from(unescape(fields.next()?));
-        let is_shared = fields.take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
-        directory.starts_with(&point).then_some((point, is_shared))
-    });
+    let table = mounts::read()?;
+    let is_shared = |field: &MountOptFields| matches!(field, MountOptFields::Shared(_));
     let none = None::<&str>;
-    match above.max_by_key(|(point, _)| point.as_os_str().len()) {
-        Some((_, true)) => return Ok(()),
-        Some((point, _)) if point == directory => (),
+    match mounts::containing(&table, &directory) {
+        Some(above) if above.opt_fields.iter().any(is_shared) => return Ok(()),
+        Some(above) if above.mount_point == directory => (),
         _ => mount(Some(&directory), &directory, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?,
     }
     Ok(mount(none, &directory, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)?)
@@ -176,27 +167,6 @@ pub fn unmount_below(root: &Path) -> io::Result<()> {
             }
         }
     }
-}
-
-/// In mountinfo, white space and backslashes of paths are octal numbers.
-fn unescape(text: &str) -> String {
-    let mut out = Vec::with_capacity(text.len());
-    let bytes = text.as_bytes();
-    let mut at = 0;
-    while at < bytes.len() {
-        let octal = bytes.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
-        match octal.and_then(|digits| std::str::from_utf8(digits).ok()).and_then(|d| u8::from_str_radix(d, 8).ok()) {
-            Some(byte) => {
-                out.push(byte);
-                at += 4;
-            }
-            None => {
-                out.push(bytes[at]);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]

@@ -9,6 +9,8 @@ pub mod disk;
 mod disk_free_thread;
 pub mod log_level;
 pub mod machine_report;
+#[cfg(target_os = "linux")]
+pub mod mounts;
 mod mutex;
 pub mod os;
 #[cfg(target_os = "linux")]

@@ -107,13 +107,10 @@ fn last_output(trial: &BinaryTrial) -> Option<Vec<u8>> {
 /// Collects the children that this process had under its former binary: the watchdog, shims and a gateway. Nobody else
 /// knows them, so they would stay zombies. Call this before any child is started.
 pub fn reap_inherited_children() {
-    let own = std::process::id().to_string();
-    let child = |entry: fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        (stat.rsplit_once(')')?.1.split_whitespace().nth(1)? == own).then_some(Pid::from_raw(pid))
-    };
-    let mut children: Vec<Pid> = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(child).collect();
+    let own = std::process::id().cast_signed();
+    let processes = procfs::process::all_processes().into_iter().flatten();
+    let stats = processes.filter_map(|process| process.ok()?.stat().ok());
+    let mut children: Vec<Pid> = stats.filter(|stat| stat.ppid == own).map(|stat| Pid::from_raw(stat.pid)).collect();
     let Ok(mut exits) = signal(SignalKind::child()) else { return };
     task::isolated("child reaper", async move {
         loop {

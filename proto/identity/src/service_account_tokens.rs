@@ -153,11 +153,7 @@ pub fn legacy_claims(namespace: &str, account: &str, uid: &str, secret: &str) ->
 
 /// A random UUID (RFC 9562, version 4), used as the id of a token.
 pub fn random_uuid() -> String {
-    let [high, low]: [u64; 2] = [rand::random(), rand::random()];
-    let high = (high & !0xf000) | 0x4000;
-    let low = (low & !(0b11 << 62)) | (0b10 << 62);
-    let (a, b, c) = (high >> 32, (high >> 16) & 0xffff, high & 0xffff);
-    format!("{a:08x}-{b:04x}-{c:04x}-{:04x}-{:012x}", low >> 48, low & 0xffff_ffff_ffff)
+    copepod_api::uuid_v4(rand::random())
 }
 
 #[cfg(test)]

@@ -74,7 +74,8 @@ impl UserInvitation {
     }
 
     pub fn parse(text: &str) -> Option<UserInvitation> {
-        let (secret, rest) = text.trim_start_matches('\u{feff}').trim().split_once('@')?;
+        let text = copepod_api::decode_text_lossy(text.as_bytes());
+        let (secret, rest) = text.trim().split_once('@')?;
         let (address, fingerprint) = rest.split_once('/').filter(|(_, fingerprint)| fingerprint.len() == 64)?;
         let secret = match secret {
             OIDC => None,

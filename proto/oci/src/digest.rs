@@ -15,7 +15,7 @@ pub struct Digest {
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Digest {
-        Digest { hex: to_hex(&Sha256::digest(bytes)) }
+        Digest { hex: hex::encode(Sha256::digest(bytes)) }
     }
 
     pub fn hex(&self) -> &str {
@@ -78,7 +78,7 @@ impl Hasher {
     }
 
     pub fn digest(self) -> Digest {
-        Digest { hex: to_hex(&self.sha256.finalize()) }
+        Digest { hex: hex::encode(self.sha256.finalize()) }
     }
 }
 
@@ -100,12 +100,4 @@ impl<R: io::Read> io::Read for HashingReader<R> {
         self.hasher.update(&buffer[..n]);
         Ok(n)
     }
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    use fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
 }

@@ -148,7 +148,7 @@ fn read(path: &Path) -> CliResult<Value> {
         text => text.context(path.display())?,
     };
 
-    let documents = decode::documents(text.trim_start_matches('\u{feff}'), &DecodeLimits::default());
+    let documents = decode::documents(&text, &DecodeLimits::default());
     let documents = documents.context(not_a_kubeconfig(path).message)?;
     let Some(config) = documents.into_iter().next().map(|document| document.value).filter(|it| !it.is_null()) else {
         return Ok(json!({"apiVersion": "v1", "kind": "Config"}));

@@ -269,11 +269,4 @@ mod tests {
         assert_eq!(unknown("deploymnets", &[]).hint.as_deref(), Some("did you mean deployments?"));
         assert_eq!(unknown("web", &[]).hint, None);
     }
-
-    #[test]
-    fn distances_count_changed_letters() {
-        assert_eq!(edit_distance("deployments", "deploymnets"), 2);
-        assert_eq!(edit_distance("pods", "pods"), 0);
-        assert_eq!(edit_distance("", "abc"), 3);
-    }
 }

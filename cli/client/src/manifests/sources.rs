@@ -8,6 +8,7 @@ use std::{
 };
 
 use clap::Args;
+use copepod_api::decode_text;
 use copepod_project::{
     compose::ProjectInput,
     manifest::{ManifestText, short},
@@ -109,6 +110,7 @@ impl ManifestSources {
         let specified: Vec<&str> = self.files.iter().flat_map(|file| parts(file)).collect();
         let overrides = texts.iter().skip(1).map(|text| text.name.clone());
 
+        self.compose.check_git(texts)?;
         let mut project = self.compose.project_of(texts)?;
         project.implicit_overrides = overrides.filter(|name| !specified.contains(&name.as_str())).collect();
         Ok(project)
@@ -206,33 +208,19 @@ fn build(directory: &Path) -> CliResult<ManifestText> {
     )))
 }
 
-/// Decodes UTF-8, or UTF-16 as PowerShell writes it.
+/// Decodes a manifest or an env file.
 pub fn text(name: &str, bytes: Vec<u8>) -> CliResult<ManifestText> {
-    let text = match utf16(&bytes) {
-        Some(units) => String::from_utf16(&units).context(name)?,
-        None => String::from_utf8(bytes)
-            .map_err(|error| other_encoding(name, error.as_bytes(), error.utf8_error().valid_up_to()))?,
-    };
-    let text = text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text);
-    Ok(ManifestText { name: name.to_owned(), text })
-}
+    let text = decode_text(&bytes).map_err(|invalid| {
+        let (number, line) = invalid.line();
+        CliError::new(format!("{name}:{number}: invalid {}: {:?}", invalid.encoding(), short(line.trim())))
+            .hint(format!("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 {name}"))
+    })?;
 
-/// Detects UTF-16. A manifest starts with an ASCII letter or a byte order mark, and either shows the encoding.
-fn utf16(bytes: &[u8]) -> Option<Vec<u16>> {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] | [1..=u8::MAX, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=u8::MAX, ..] => u16::from_be_bytes,
-        _ => return None,
-    };
-    Some(bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect())
-}
-
-fn other_encoding(name: &str, bytes: &[u8], bad: usize) -> CliError {
-    let line = bytes[..bad].iter().filter(|byte| **byte == b'\n').count();
-    let shown = bytes.split(|byte| *byte == b'\n').nth(line).unwrap_or_default();
-    let shown = String::from_utf8_lossy(shown);
-    CliError::new(format!("{name}:{}: invalid UTF-8: {:?}", line + 1, short(shown.trim())))
-        .hint(format!("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 {name}"))
+    // Neither format allows zero bytes, and a parser may take one for the end of the file.
+    if text.contains('\0') {
+        return Err(CliError::new(format!("{name}: the file contains zero bytes")).hint("save the file as UTF-8"));
+    }
+    Ok(ManifestText { name: name.to_owned(), text: text.into_owned() })
 }
 
 #[cfg(test)]
@@ -293,10 +281,10 @@ mod tests {
         let read = |bytes: Vec<u8>| text("x.yaml", bytes).map(|text| text.text);
         let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>();
-        for bytes in [b"a: \xc3\xbc".to_vec(), little("a: ü"), big("a: ü")] {
+        for bytes in [b"a: \xc3\xbc".to_vec(), little("\u{feff}a: ü"), big("\u{feff}a: ü")] {
             assert_eq!(read(bytes).unwrap(), "a: ü");
         }
-        assert_eq!(read(little("\u{feff}a: ü")).unwrap(), "a: ü");
+        assert_eq!(read(big("a: b")).unwrap_err().message, "x.yaml: the file contains zero bytes");
         let failure = read(b"a: b\nname: M\xfcller\n".to_vec()).unwrap_err();
         assert_eq!(failure.message, "x.yaml:2: invalid UTF-8: \"name: M\u{fffd}ller\"");
     }

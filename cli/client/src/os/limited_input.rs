@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use copepod_api::decode::DecodeLimits;
+use copepod_api::{decode::DecodeLimits, decode_text};
 
 /// The limit for manifests. The largest bundles in use have about 10 MB.
 pub const MANIFEST_BYTES_MAX: usize = 256 << 20;
@@ -36,9 +36,9 @@ pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
     read(file, limit)
 }
 
-/// Reads UTF-8 of at most `TEXT_BYTES_MAX`.
+/// Reads text of at most `TEXT_BYTES_MAX`, without its byte order mark.
 pub fn read_text(source: impl Read) -> io::Result<String> {
-    io::read_to_string(read(source, TEXT_BYTES_MAX)?.as_slice())
+    Ok(decode_text(&read(source, TEXT_BYTES_MAX)?)?.into_owned())
 }
 
 pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
@@ -47,7 +47,7 @@ pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Reads a kubeconfig up to the size that its decoder accepts.
 pub fn read_kubeconfig(path: &Path) -> io::Result<String> {
-    io::read_to_string(read_file(path, DecodeLimits::default().bytes)?.as_slice())
+    Ok(decode_text(&read_file(path, DecodeLimits::default().bytes)?)?.into_owned())
 }
 
 /// Reads one line with its line ending. The result is empty at the end of the input.
@@ -56,7 +56,7 @@ pub fn read_answer(source: impl BufRead) -> io::Result<String> {
     if source.take(ANSWER_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? > ANSWER_BYTES_MAX {
         return Err(too_large(ANSWER_BYTES_MAX));
     }
-    io::read_to_string(line.as_slice())
+    Ok(decode_text(&line)?.into_owned())
 }
 
 /// Runs a command, and kills it if its standard output exceeds the limit. Standard error is collected if it is piped.
@@ -92,6 +92,14 @@ mod tests {
             file.as_file().set_len(size).unwrap();
             assert!(read_kubeconfig(file.path()).unwrap_err().to_string().contains("limit of 3 MiB"));
         }
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_not_part_of_a_password() {
+        for saved in [&b"pw\n"[..], b"\xef\xbb\xbfpw\n", b"\xff\xfep\0w\0\n\0"] {
+            assert_eq!(read_text(saved).unwrap(), "pw\n");
+        }
+        assert_eq!(read_text(&b"p\xfc"[..]).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[test]

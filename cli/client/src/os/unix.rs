@@ -195,17 +195,6 @@ pub fn stream_output(output: impl Write + IsTerminal) -> impl Write {
     output
 }
 
-/// Columns and rows.
-pub fn terminal_size() -> Option<(u16, u16)> {
-    // SAFETY: winsize is plain data, for which zeros are valid; the call writes only to it.
-    let (size, done) = unsafe {
-        let mut size: nix::libc::winsize = std::mem::zeroed();
-        let done = nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCGWINSZ, &mut size);
-        (size, done)
-    };
-    (done == 0 && size.ws_col > 0).then_some((size.ws_col, size.ws_row))
-}
-
 /// Yields whenever the terminal's size may have changed.
 pub fn window_changes() -> impl Stream<Item = ()> {
     let mut changes = signal(SignalKind::window_change()).ok();

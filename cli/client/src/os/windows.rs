@@ -21,9 +21,9 @@ use jiff::tz::TimeZone;
 use tokio::signal::windows::{ctrl_break, ctrl_c};
 use tokio_util::sync::CancellationToken;
 use windows_sys::Win32::System::Console::{
-    CONSOLE_MODE, CONSOLE_SCREEN_BUFFER_INFO, DISABLE_NEWLINE_AUTO_RETURN, ENABLE_ECHO_INPUT, ENABLE_LINE_INPUT,
-    ENABLE_PROCESSED_INPUT, ENABLE_PROCESSED_OUTPUT, ENABLE_VIRTUAL_TERMINAL_INPUT, ENABLE_VIRTUAL_TERMINAL_PROCESSING,
-    GetConsoleMode, GetConsoleScreenBufferInfo, SetConsoleMode,
+    CONSOLE_MODE, DISABLE_NEWLINE_AUTO_RETURN, ENABLE_ECHO_INPUT, ENABLE_LINE_INPUT, ENABLE_PROCESSED_INPUT,
+    ENABLE_PROCESSED_OUTPUT, ENABLE_VIRTUAL_TERMINAL_INPUT, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode,
+    SetConsoleMode,
 };
 
 use crate::error::{CliResult, ErrorContext};
@@ -245,14 +245,6 @@ impl<W: Write> Write for ConsoleText<W> {
     fn flush(&mut self) -> io::Result<()> {
         self.output.flush()
     }
-}
-
-pub fn terminal_size() -> Option<(u16, u16)> {
-    let mut screen = CONSOLE_SCREEN_BUFFER_INFO::default();
-    // SAFETY: the call writes only to `screen`, and fails for a handle that is no console.
-    let is_console = unsafe { GetConsoleScreenBufferInfo(io::stdout().as_raw_handle(), &mut screen) } != 0;
-    let window = screen.srWindow;
-    is_console.then(|| (window.Right.abs_diff(window.Left) + 1, window.Bottom.abs_diff(window.Top) + 1))
 }
 
 pub fn window_changes() -> impl Stream<Item = ()> {

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_api::decode_text_lossy;
 use copepod_binaries::{parse_key, read_build, sha256, verify_signature};
 use copepod_transport::proxy::is_loopback;
 use copepod_upgrades::{BINARY_BYTES_MAX, ReleaseBinary};
@@ -113,7 +114,7 @@ async fn checksums_of_release(directory: &str, key: Option<&str>) -> CliResult<S
         }
         None => eprintln!("warning: no signature is checked, as COPEPOD_RELEASE_KEY is not set"),
     }
-    Ok(String::from_utf8_lossy(&sums).into_owned())
+    Ok(decode_text_lossy(&sums).into_owned())
 }
 
 /// The one `copepod_VERSION_ARCHITECTURE.tar.gz`. Archives for other systems have those in their names too.
@@ -159,7 +160,7 @@ async fn check_sum(name: &str, bytes: &[u8], given: &[String]) -> CliResult<Stri
     let (expected, source) = match given {
         [] => {
             let sums = read(&format!("{directory}SHA256SUMS"), CHECKSUMS_BYTES_MAX).await.unwrap_or_default();
-            (listed(&String::from_utf8_lossy(&sums), file), "SHA256SUMS")
+            (listed(&decode_text_lossy(&sums), file), "SHA256SUMS")
         }
         given => (given.to_vec(), "--sha256"),
     };
@@ -188,7 +189,7 @@ fn listed(sums: &str, file: &str) -> Vec<String> {
 
 /// Checksums and names.
 fn entries(sums: &str) -> impl Iterator<Item = (&str, &str)> {
-    let lines = sums.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_once(' '));
+    let lines = sums.lines().filter_map(|line| line.split_once(' '));
     lines.map(|(sum, name)| (sum, name.trim().trim_start_matches('*').trim_start_matches("./")))
 }
 

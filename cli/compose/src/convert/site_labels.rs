@@ -221,7 +221,7 @@ fn add_secret(project: &mut Project, definition: &YamlNode, name: &str, key: &st
         _ => return Err(definition.message("a secret for the gateway must be one small file")),
     };
     if key == "auth"
-        && let Some(fault) = password_file_fault(&String::from_utf8_lossy(&content))
+        && let Some(fault) = password_file_fault(&copepod_api::decode_text_lossy(&content))
     {
         return Err(definition.message(format!("expected a password file from `htpasswd -cB`, but {fault}")));
     }

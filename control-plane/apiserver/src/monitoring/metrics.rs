@@ -16,6 +16,7 @@ use std::{
 use copepod_api::{AtomicHistogram, MetricsPage, resource::API_SERVICES};
 use copepod_base::lock;
 use copepod_store::View;
+use procfs::{CurrentSI, KernelStats, process::Process};
 
 use crate::{flow_control::FlowControl, requests::request_info::RequestInfo};
 
@@ -241,33 +242,26 @@ fn write_seats(page: &mut MetricsPage, fairness: &FlowControl) {
     page.sample(&[("code", "429"), ("component", "apiserver")], n_rejected);
 }
 
-const TICKS_A_SECOND: f64 = 100.0;
-
-/// A field of a file in `/proc` about this process.
-fn field(path: &str, index: usize) -> Option<u64> {
-    let text = std::fs::read_to_string(path).ok()?;
-    // The program's name is in parentheses and may hold spaces.
-    text.rsplit(") ").next()?.split_whitespace().nth(index)?.parse().ok()
+fn seconds_of(ticks: u64) -> f64 {
+    ticks as f64 / procfs::ticks_per_second() as f64
 }
 
 /// The start time of this process, by which monitoring recognizes that counters began anew.
 pub fn write_start(page: &mut MetricsPage) {
-    let machine = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let machine = machine.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
-    if let (Some(machine), Some(ticks)) = (machine, field("/proc/self/stat", 19)) {
+    if let (Ok(machine), Ok(stat)) = (KernelStats::current(), Process::myself().and_then(|own| own.stat())) {
         let help = "[STABLE] Start time of the process since unix epoch in seconds.";
-        page.single("process_start_time_seconds", "gauge", help, machine as f64 + ticks as f64 / TICKS_A_SECOND);
+        page.single("process_start_time_seconds", "gauge", help, machine.btime as f64 + seconds_of(stat.starttime));
     }
 }
 
 /// What `/proc` tells about this process; nothing if it cannot be read.
 fn write_process(page: &mut MetricsPage) {
-    const PAGE_BYTES: u64 = 4096;
-    if let Some(pages) = field("/proc/self/statm", 1) {
-        page.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", pages * PAGE_BYTES);
+    if let Ok(memory) = Process::myself().and_then(|own| own.statm()) {
+        let resident = memory.resident * procfs::page_size();
+        page.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", resident);
     }
-    if let (Some(user), Some(system)) = (field("/proc/self/stat", 11), field("/proc/self/stat", 12)) {
-        let seconds = (user + system) as f64 / TICKS_A_SECOND;
+    if let Ok(stat) = Process::myself().and_then(|own| own.stat()) {
+        let seconds = seconds_of(stat.utime + stat.stime);
         page.single("process_cpu_seconds_total", "counter", "Total CPU time in seconds.", seconds);
     }
     write_start(page);

@@ -39,7 +39,7 @@ pub struct ExternalAccount {
 impl ExternalAccount {
     /// `key` is the HMAC key as CAs hand it out: in base64url, or in plain base64.
     pub fn new(key_id: &str, key: &str) -> Result<ExternalAccount, String> {
-        let text = key.trim_start_matches('\u{feff}').trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
+        let text = key.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
         let key = BASE64_URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty());
         let key = key.ok_or("expected the HMAC key in base64url, and nothing else")?;
         Ok(ExternalAccount { id: key_id.to_owned(), key: ByteString(key) })

@@ -64,7 +64,7 @@ impl fmt::Debug for DnsSolver {
 impl DnsSolver {
     /// `key` is a TSIG key for a server, and `USER:PASSWORD` for a webhook.
     pub fn new(provider: DnsProvider, key: Option<&str>, propagation: Duration) -> Result<DnsSolver, String> {
-        let key = key.map(|key| key.trim_start_matches('\u{feff}').trim().to_owned());
+        let key = key.map(|key| key.trim().to_owned());
         let solver = DnsSolver { provider, key, propagation };
         solver.writer()?;
         Ok(solver)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, resource, time};
+use copepod_api::{Object, Request, Status, StatusResult, WriteResponse, resource, time, uuid_v4};
 use serde_json::Value;
 
 use super::{managed_fields, node_restriction, update::FieldTracking};
@@ -162,7 +162,7 @@ fn fill_system_fields(txn: &mut WriteTxn<'_>, entry: &KindEntry, object: &mut Va
     for field in ["deletionTimestamp", "deletionGracePeriodSeconds", "resourceVersion", "selfLink"] {
         json::remove(metadata, field);
     }
-    json::set(metadata, "uid", uuid(high, low));
+    json::set(metadata, "uid", uuid_v4((u128::from(high) << 64) | u128::from(low)));
     json::set(metadata, "creationTimestamp", now);
     if entry.strategy.generation {
         json::set(metadata, "generation", 1);
@@ -184,18 +184,4 @@ fn generate_name(txn: &mut WriteTxn<'_>, entry: &KindEntry, object: &Value, base
         }
     }
     Err(Status::already_exists(&entry.kind.resource(), &name))
-}
-
-/// A random UUID (RFC 9562, version 4).
-fn uuid(high: u64, low: u64) -> String {
-    let high = (high & !0xf000) | 0x4000;
-    let low = (low & !(0b11 << 62)) | (0b10 << 62);
-    format!(
-        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
-        high >> 32,
-        (high >> 16) & 0xffff,
-        high & 0xffff,
-        low >> 48,
-        low & 0xffff_ffff_ffff
-    )
 }

@@ -53,11 +53,7 @@ fn grpc_status(status: StatusCode) -> u16 {
 
 /// Percent signs, and what is not ASCII, are written in escapes.
 fn grpc_message(reason: &str) -> String {
-    let letter = |byte: u8| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    reason.bytes().map(letter).collect()
+    crate::escapes::escaped(reason.as_bytes(), |byte| matches!(byte, b' '..=b'~') && byte != b'%')
 }
 
 #[cfg(test)]

@@ -10,9 +10,6 @@ use super::{
     volume_stats::{self, MountedClaim},
 };
 
-/// The kernel counts the CPU time of processes in hundredths of a second.
-const TICKS: f64 = 100.0;
-
 pub async fn page(metrics: &NodeMetrics, certificate_expiry: Option<Timestamp>) -> String {
     let scene = NodeStatsSnapshot::of(metrics).await;
     let claims = volume_stats::claims(metrics, &scene).await;
@@ -61,19 +58,15 @@ fn volumes(page: &mut MetricsPage, claims: &[MountedClaim]) {
     }
 }
 
-/// The common metrics of processes (`proc(5)`, `/proc/pid/stat`).
+/// The common metrics of processes; none if `/proc` cannot be read.
 fn process(page: &mut MetricsPage) {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    // `fields` begins with the third field of the file.
-    let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-    let used = (field(14) + field(15)) as f64 / TICKS;
+    let Ok(process) = procfs::process::Process::myself() else { return };
+    let (Ok(stat), Ok(memory)) = (process.stat(), process.statm()) else { return };
+
+    let used = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64;
     page.single("process_cpu_seconds_total", "counter", "CPU time used by the agent.", used);
-    page.single("process_virtual_memory_bytes", "gauge", "Virtual memory size of the agent in bytes.", field(23));
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident =
-        status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<u64>().ok());
-    let resident = resident.unwrap_or(0) * 1024;
+    page.single("process_virtual_memory_bytes", "gauge", "Virtual memory size of the agent in bytes.", stat.vsize);
+    let resident = memory.resident * procfs::page_size();
     page.single("process_resident_memory_bytes", "gauge", "Resident memory size of the agent in bytes.", resident);
     let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     page.single("process_open_fds", "gauge", "Number of open file descriptors of the agent.", files);

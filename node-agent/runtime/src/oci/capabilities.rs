@@ -1,5 +1,7 @@
 //! The capabilities of a container.
 
+use caps::{CapSet, Capability};
+
 use crate::Capabilities;
 
 /// The default set, which all container engines agree on.
@@ -86,57 +88,12 @@ pub fn granted(asked: &Capabilities, privileged: bool, held: u64) -> Vec<String>
 
 /// The capabilities of this process's bounding set, as a mask.
 pub fn held() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
-    line.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or(u64::MAX)
+    caps::read(None, CapSet::Bounding).map_or(u64::MAX, |held| held.iter().map(Capability::bitmask).sum())
 }
 
-/// The number in linux/capability.h.
+/// The mask of a capability whose name has no prefix.
 fn bit(name: &str) -> u64 {
-    const ORDER: [&str; 41] = [
-        "CHOWN",
-        "DAC_OVERRIDE",
-        "DAC_READ_SEARCH",
-        "FOWNER",
-        "FSETID",
-        "KILL",
-        "SETGID",
-        "SETUID",
-        "SETPCAP",
-        "LINUX_IMMUTABLE",
-        "NET_BIND_SERVICE",
-        "NET_BROADCAST",
-        "NET_ADMIN",
-        "NET_RAW",
-        "IPC_LOCK",
-        "IPC_OWNER",
-        "SYS_MODULE",
-        "SYS_RAWIO",
-        "SYS_CHROOT",
-        "SYS_PTRACE",
-        "SYS_PACCT",
-        "SYS_ADMIN",
-        "SYS_BOOT",
-        "SYS_NICE",
-        "SYS_RESOURCE",
-        "SYS_TIME",
-        "SYS_TTY_CONFIG",
-        "MKNOD",
-        "LEASE",
-        "AUDIT_WRITE",
-        "AUDIT_CONTROL",
-        "SETFCAP",
-        "MAC_OVERRIDE",
-        "MAC_ADMIN",
-        "SYSLOG",
-        "WAKE_ALARM",
-        "BLOCK_SUSPEND",
-        "AUDIT_READ",
-        "PERFMON",
-        "BPF",
-        "CHECKPOINT_RESTORE",
-    ];
-    ORDER.iter().position(|other| *other == name).map_or(0, |place| 1 << place)
+    format!("CAP_{name}").parse().map_or(0, |capability: Capability| capability.bitmask())
 }
 
 #[cfg(test)]

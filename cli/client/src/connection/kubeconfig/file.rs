@@ -113,7 +113,7 @@ pub struct MergedKubeconfig {
 impl MergedKubeconfig {
     pub fn add(&mut self, path: &Path, text: &str) -> CliResult {
         let invalid = format!("{}: not a kubeconfig", path.display());
-        let documents = decode::documents(text.trim_start_matches('\u{feff}'), &DecodeLimits::default());
+        let documents = decode::documents(text, &DecodeLimits::default());
         let Some(document) = documents.context(&invalid)?.into_iter().next() else { return Ok(()) };
         let file = KubeconfigFile::deserialize(without_nulls(&document.value)).context(&invalid)?;
         if let Some(kind) = file.kind.filter(|kind| !kind.is_empty() && kind != "Config") {

@@ -73,7 +73,7 @@ pub async fn existing(client: &Client) -> CliResult<Vec<Value>> {
 fn public_key(file: &Path) -> CliResult<String> {
     let content = limited_input::read_text_file(file).context(file.display())?;
     let pem = if content.contains("-----BEGIN ") { Some(content) } else { certificate_of_kubeconfig(file)? };
-    let der = pem.and_then(|pem| CertificateDer::from_pem_slice(pem.trim_start_matches('\u{feff}').as_bytes()).ok());
+    let der = pem.and_then(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).ok());
     let user = der.as_ref().and_then(user_of_certificate).ok_or_else(|| {
         CliError::new(format!("{} has no client certificate", file.display()))
             .hint("for a token, use `copepod user remove`, or delete its ServiceAccount")

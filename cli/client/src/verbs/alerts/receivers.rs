@@ -83,7 +83,7 @@ fn no_receiver(home: &str, name: &str) -> CliError {
 }
 
 fn settings(args: ReceiverArgs, client: &Client) -> CliResult<AlertReceiver> {
-    let clean = |text: &str| text.trim_start_matches('\u{feff}').trim().to_owned();
+    let clean = |text: &str| copepod_api::decode_text_lossy(text.as_bytes()).trim().to_owned();
     let read = |path: Option<PathBuf>| match path {
         None => Ok(String::new()),
         Some(path) => match clean(&limited_input::read_text_file(&path).context(path.display())?) {

@@ -8,6 +8,7 @@ use http::{
     header::{AUTHORIZATION, HOST, ORIGIN},
     uri::Authority,
 };
+use subtle::ConstantTimeEq;
 
 /// The names of this machine for itself. With a forwarded port (`ssh -L`), the port may be another one.
 const OWN_NAMES: [&str; 2] = ["127.0.0.1", "localhost"];
@@ -31,7 +32,7 @@ impl Session {
     /// The token for a page with a good code, after which the code is another one.
     pub fn login(&self, code: &[u8]) -> Option<&str> {
         let mut own = self.code.lock().unwrap_or_else(PoisonError::into_inner);
-        if !are_equal(own.as_bytes(), code) {
+        if !bool::from(own.as_bytes().ct_eq(code)) {
             return None;
         }
         *own = secret();
@@ -41,18 +42,13 @@ impl Session {
     /// Whether a request has the token.
     pub fn is_of(&self, headers: &HeaderMap) -> bool {
         let token = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        token.is_some_and(|token| are_equal(self.token.as_bytes(), token))
+        token.is_some_and(|token| self.token.as_bytes().ct_eq(token).into())
     }
 }
 
 /// Two random UUIDs have 244 random bits.
 fn secret() -> String {
     format!("{}{}", random_uuid(), random_uuid()).replace('-', "")
-}
-
-/// Compares in a time that does not tell where the difference is.
-fn are_equal(own: &[u8], other: &[u8]) -> bool {
-    own.len() == other.len() && own.iter().zip(other).fold(0, |differs, (own, other)| differs | (own ^ other)) == 0
 }
 
 /// Whether a request is for this machine by one of its own names, and from a page that was served here or from none.

@@ -78,7 +78,8 @@ impl<T> WatchedFile<T> {
 impl<T> LoadedFile<T> {
     fn reload(&mut self) {
         self.read_at = Instant::now();
-        let text = std::fs::read_to_string(&self.path).map_err(|error| error.to_string());
+        let text = std::fs::read(&self.path).and_then(|bytes| Ok(copepod_api::decode_text(&bytes)?.into_owned()));
+        let text = text.map_err(|error| error.to_string());
         if text.as_ref().is_ok_and(|text| self.text.as_ref() == Some(text)) {
             return;
         }
@@ -90,7 +91,7 @@ impl<T> LoadedFile<T> {
 
 /// Decodes a file of one YAML document without duplicate fields.
 pub fn one_document<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    let documents = decode::documents(text.trim_start_matches('\u{feff}'), &DecodeLimits::default());
+    let documents = decode::documents(text, &DecodeLimits::default());
     let documents = documents.map_err(|error| error.to_string())?;
     let [document] = documents.as_slice() else { return Err("expected one YAML document".to_owned()) };
     if let Some(duplicate) = document.duplicates.first() {

@@ -3,6 +3,7 @@
 use copepod_api::{Key, Timestamp, User, resource::SECRETS};
 use copepod_store::View;
 use k8s_openapi::api::core::v1::Secret;
+use subtle::ConstantTimeEq;
 
 use super::{BearerTokenError, Identity};
 use crate::requests::users::AUTHENTICATED;
@@ -35,7 +36,7 @@ pub fn validate(view: &View, id: &str, secret: &str, now: Timestamp) -> Result<I
     let is_good = kept.type_.as_deref() == Some(TYPE)
         && !is_terminating
         && field("token-id") == Some(id)
-        && field("token-secret").is_some_and(|own| constant_time_eq(own, secret))
+        && field("token-secret").is_some_and(|own| own.as_bytes().ct_eq(secret.as_bytes()).into())
         && field("usage-bootstrap-authentication") == Some("true")
         && field("expiration").is_none_or(|at| at.parse::<Timestamp>().is_ok_and(|at| now < at));
     if !is_good {
@@ -52,9 +53,4 @@ pub fn validate(view: &View, id: &str, secret: &str, now: Timestamp) -> Result<I
     groups.push(AUTHENTICATED.into());
     let user = User { name: format!("system:bootstrap:{id}").into(), groups: groups.into(), ..User::default() };
     Ok(Identity { user, audiences: Vec::new() })
-}
-
-/// Compares in constant time, so that the duration does not reveal how much of a guess was right.
-fn constant_time_eq(own: &str, shown: &str) -> bool {
-    own.len() == shown.len() && own.bytes().zip(shown.bytes()).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }

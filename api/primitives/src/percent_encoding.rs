@@ -1,5 +1,7 @@
 //! Percent-encoding of texts in URLs (RFC 3986).
 
+use percent_encoding::{percent_decode_str, percent_encode_byte};
+
 /// Encodes a text as one segment of a path, or as a name or value in a query.
 pub fn encode(text: &str) -> String {
     encode_except(text, |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte))
@@ -7,15 +9,17 @@ pub fn encode(text: &str) -> String {
 
 /// Encodes all bytes but those that `stays` names, which must be ASCII.
 pub fn encode_except(text: &str, stays: impl Fn(u8) -> bool) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
+    encode_bytes_except(text.as_bytes(), stays)
+}
+
+/// Like `encode_except`, for bytes that need not be UTF-8.
+pub fn encode_bytes_except(bytes: &[u8], stays: impl Fn(u8) -> bool) -> String {
+    let mut encoded = String::with_capacity(bytes.len());
+    for &byte in bytes {
         if stays(byte) {
             encoded.push(char::from(byte));
         } else {
-            let digits = [byte >> 4, byte & 15].map(|digit| char::from(DIGITS[usize::from(digit)]));
-            encoded.push('%');
-            encoded.extend(digits);
+            encoded.push_str(percent_encode_byte(byte));
         }
     }
     encoded
@@ -23,19 +27,11 @@ pub fn encode_except(text: &str, stays: impl Fn(u8) -> bool) -> String {
 
 /// `None` if a percent sign has no two digits behind it, or if the result is not UTF-8.
 pub fn decode(text: &str) -> Option<String> {
-    if !text.contains('%') {
-        return Some(text.to_owned());
+    let has_digits = |rest: &str| rest.get(..2).is_some_and(|code| code.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    if !text.split('%').skip(1).all(has_digits) {
+        return None;
     }
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => (digit(rest.next())? * 16 + digit(rest.next())?) as u8,
-            byte => byte,
-        });
-    }
-    String::from_utf8(bytes).ok()
+    Some(percent_decode_str(text).decode_utf8().ok()?.into_owned())
 }
 
 #[cfg(test)]
