@@ -166,7 +166,8 @@ async fn run(ClientCli { global, command }: ClientCli) -> CliResult {
         PortableCommand::Config(command) => contexts::run(command, &global),
         PortableCommand::Report(args) => report::run(args, &global, async || Ok(None)).await,
         PortableCommand::Client(command) => client_commands::run(command, &global, ClientCli::command).await,
-    }
+    }?;
+    global.consent.finish()
 }
 
 /// Comes before the parser, which would only complain of an unknown command or flag.

@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(offered("apply -f "), "", "files are the shell's");
         assert_eq!(
             offered("down --"),
-            "--yes --kubeconfig --context --server --token --certificate-authority --namespace --help"
+            "--yes --kubeconfig --context --server --token --certificate-authority --namespace --accept --help"
         );
     }
 

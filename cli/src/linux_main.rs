@@ -133,5 +133,6 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
             Ok(())
         }
         Command::Client(command) => client_commands::run(command, &global, Cli::command).await,
-    }
+    }?;
+    global.consent.finish()
 }

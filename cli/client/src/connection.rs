@@ -23,6 +23,7 @@ pub mod local_context;
 pub(crate) mod ports;
 mod relay;
 pub mod rest_mapper;
+mod review;
 mod selection;
 mod server_version;
 pub mod streams;
@@ -74,6 +75,7 @@ use crate::{
     connection::{
         idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink, server_version::ServerCheck,
     },
+    consent::Consent,
     error::{CliError, CliResult, ErrorContext, FailureCause},
 };
 
@@ -121,6 +123,7 @@ pub struct Client {
     /// Whether this is one of `Client::fallbacks`. Its address may be outdated, and belong to another cluster by now.
     is_fallback: bool,
     prints_warnings: bool,
+    consent: Consent,
 }
 
 /// A response of the API: an object, or the `Status` of a refusal.
@@ -176,6 +179,7 @@ impl Client {
             member: None,
             is_fallback: false,
             prints_warnings: true,
+            consent: Consent::default(),
         }
     }
 
@@ -196,7 +200,8 @@ impl Client {
 
     /// A client with the same credentials for another address of the cluster. It does not fail over.
     pub fn at(&self, address: &str) -> CliResult<Client> {
-        Client::new(RestConfig { address: address.to_owned(), fallbacks: Vec::new(), ..(*self.access).clone() })
+        let access = RestConfig { address: address.to_owned(), fallbacks: Vec::new(), ..(*self.access).clone() };
+        Ok(Client::new(access)?.with_consent(&self.consent))
     }
 
     pub fn namespace(&self) -> &str {
@@ -277,6 +282,10 @@ impl Client {
     }
 
     async fn execute(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
+        self.reviewed(request, |request| self.execute_once(request)).await
+    }
+
+    async fn execute_once(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
         let mut kept = match &self.idle {
             Some(idle) => idle.take().await,
             None => None,
@@ -308,6 +317,10 @@ impl Client {
     }
 
     async fn open(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
+        self.reviewed(request, |request| self.open_once(request)).await
+    }
+
+    async fn open_once(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
         let response = self.connect().await?.request(request).await?;
         if response.status().is_success() {
             self.print_warnings(&response);

@@ -43,6 +43,8 @@ pub enum FailureCause {
     NoPods,
     /// A node no longer has a part of an image that was sent to it.
     UploadLost,
+    /// The command has a hazard that the user has not accepted.
+    HazardNotAccepted,
 }
 
 pub type CliResult<T = ()> = Result<T, CliError>;

@@ -7,6 +7,9 @@ use std::net::Ipv6Addr;
 use clap::builder::TypedValueParser;
 pub use copepod_api::time::parse_duration_flag as duration;
 
+/// The heading in the help of the flags that all commands have.
+pub const GLOBAL_HEADING: &str = "Global options";
+
 /// A duration for a field of the API that counts whole seconds. It is rounded up: 0 often has its own meaning.
 pub fn seconds(text: &str) -> Result<u32, String> {
     Ok(duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().unwrap_or(u32::MAX))

@@ -2,7 +2,7 @@
 //!
 //! Each module imports only from the layers before its own:
 //!
-//! 1. `output`, `error`, `os` and `flags` know nothing of a cluster.
+//! 1. `output`, `error`, `os`, `flags` and `consent` know nothing of a cluster.
 //! 2. `connection` sends requests, and `follow` is the one way to wait.
 //! 3. `cluster`, `volumes`, `manifests` and `deploy` are what commands share. The rules for projects are in
 //!    `copepod-project`: `manifests` reads its input, and `deploy` answers its questions and sends its request.
@@ -10,6 +10,7 @@
 
 pub mod cluster;
 pub mod connection;
+pub mod consent;
 pub mod deploy;
 pub mod error;
 pub mod flags;

@@ -2,7 +2,12 @@
 
 pub mod formats;
 
-use std::{fmt::Display, pin::pin, time::Duration};
+use std::{
+    fmt::Display,
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 pub use copepod_api::json::{list, text};
 use serde_json::Value;
@@ -17,15 +22,27 @@ const CONTEXT_LINES: usize = 3;
 /// How long to search for the shortest differences of an object's texts. After that they are correct, but longer.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether a question is open on the terminal, which all tasks share.
+static IS_ASKING: AtomicBool = AtomicBool::new(false);
+
 /// Says on standard error what a command is busy with, once that takes long.
 pub async fn with_progress<T>(doing: impl Fn() -> String, work: impl Future<Output = T>) -> T {
     let (mut work, began) = (pin!(work), Instant::now());
     loop {
         match tokio::time::timeout(INTERVAL, &mut work).await {
             Ok(done) => return done,
+            Err(_) if IS_ASKING.load(Ordering::Relaxed) => (),
             Err(_) => eprintln!("{} ({} s)", doing(), began.elapsed().as_secs()),
         }
     }
+}
+
+/// Keeps lines of progress from running over a question.
+pub async fn without_progress<T>(question: impl Future<Output = T>) -> T {
+    IS_ASKING.store(true, Ordering::Relaxed);
+    let answer = question.await;
+    IS_ASKING.store(false, Ordering::Relaxed);
+    answer
 }
 
 /// `1 node`, `2 nodes`. For nouns whose plural ends in a plain `s`.

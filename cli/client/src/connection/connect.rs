@@ -16,7 +16,9 @@ use super::{
     selection::{KubeconfigSelection, select},
 };
 use crate::{
+    consent::Consent,
     error::{CliError, CliResult, ErrorContext},
+    flags::GLOBAL_HEADING,
     os::{limited_input, paths, restore_access, write_private},
 };
 
@@ -30,30 +32,30 @@ const LOCAL_ANSWER_MAX: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Puts the global flags after the flags of a command in its help.
-const HEADING: &str = "Global options";
-
 /// The flags of all commands.
 #[derive(clap::Args, Default)]
 pub struct Global {
     /// Path to the kubeconfig file [default: KUBECONFIG, then the selected local cluster, this machine's server, or
     /// ~/.kube/config]
-    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "FILE", help_heading = GLOBAL_HEADING)]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use
-    #[arg(long, global = true, help_heading = HEADING)]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     pub context: Option<String>,
     /// URL of the API server (overrides the kubeconfig)
-    #[arg(long, short, global = true, value_name = "URL", help_heading = HEADING)]
+    #[arg(long, short, global = true, value_name = "URL", help_heading = GLOBAL_HEADING)]
     pub server: Option<String>,
     /// Bearer token for authentication (overrides the kubeconfig)
-    #[arg(long, global = true, help_heading = HEADING)]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     pub token: Option<String>,
     /// Path to the cluster's CA certificate. With --server and --token, no kubeconfig is needed
-    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "FILE", help_heading = GLOBAL_HEADING)]
     pub certificate_authority: Option<PathBuf>,
     /// Namespace to use [default: the context's namespace, or "default"]
-    #[arg(long, short, global = true, help_heading = HEADING)]
+    #[arg(long, short, global = true, help_heading = GLOBAL_HEADING)]
     pub namespace: Option<String>,
+    #[command(flatten)]
+    pub consent: Consent,
     /// Finds the data directory of this machine's server, on systems that can run one.
     #[arg(skip)]
     pub server_directory: Option<fn() -> PathBuf>,
@@ -90,6 +92,10 @@ impl Global {
 }
 
 pub async fn connect(global: &Global) -> CliResult<Client> {
+    Ok(select_client(global).await?.with_consent(&global.consent))
+}
+
+async fn select_client(global: &Global) -> CliResult<Client> {
     if global.needs_no_kubeconfig() {
         return Client::new(global.applied_to(RestConfig::default())?);
     }

@@ -103,8 +103,8 @@ async fn invocation(line: &KubectlLine, server_directory: Option<fn() -> PathBuf
         server: line.value("server").map(str::to_owned),
         token: line.value("token").map(str::to_owned),
         certificate_authority: line.value("certificate-authority").map(PathBuf::from),
-        namespace: None,
         server_directory,
+        ..Global::default()
     };
     if line.is_plugin {
         return Ok(KubectlAccess { arguments: line.words.clone(), ..KubectlAccess::of_plugin(&global)? });

@@ -5,11 +5,14 @@ use std::{io::IsTerminal, pin::pin};
 use futures::StreamExt;
 use tokio::sync::mpsc;
 
-pub use crate::os::RawMode;
 use crate::{
     connection::{Client, streams::remote_command::StreamInput},
     error::{CliError, CliResult, ErrorContext},
-    os::{self, limited_input},
+    os,
+};
+pub use crate::{
+    consent::{ask_yes_or_no, is_interactive},
+    os::RawMode,
 };
 
 /// Maximum number of bytes in one read.
@@ -73,11 +76,6 @@ pub fn ask_password(question: &str) -> CliResult<Option<String>> {
     }
 }
 
-/// Returns whether a person would see a question and answer it.
-pub fn is_interactive() -> bool {
-    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
-}
-
 /// Lists losses that the command line has asked for, and returns whether to continue. A person gets a chance to decline,
 /// and a script has already given its consent. For any other loss, use [`require_consent`].
 pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
@@ -115,11 +113,4 @@ pub async fn require_confirmation(client: &Client, question: &str) -> CliResult 
 /// Asks a question about a cluster on standard error. Only `y` and `yes` agree.
 pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<bool> {
     ask_yes_or_no(&format!("cluster {cluster}: {question}"))
-}
-
-/// Asks a question whose default answer is no.
-pub fn ask_yes_or_no(question: &str) -> CliResult<bool> {
-    eprint!("{question} [y/N] ");
-    let answer = limited_input::read_answer(std::io::stdin().lock()).context("standard input")?;
-    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
