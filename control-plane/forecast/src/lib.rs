@@ -9,6 +9,7 @@ mod companions;
 mod downtime;
 mod drains;
 mod fork;
+pub mod hazards;
 mod losses;
 mod moves;
 mod owners;
