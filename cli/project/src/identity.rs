@@ -75,7 +75,7 @@ pub struct ProjectIdentity {
     /// The name under which the project's releases are stored.
     pub project: String,
     pub basis: ProjectBasis,
-    /// Reports another project that the user may have meant.
+    /// Reports that variables are stored for a new project, although another one has a workload of that name.
     doubt: Option<String>,
 }
 

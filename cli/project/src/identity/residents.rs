@@ -129,42 +129,32 @@ pub(super) fn of_working_directory(clues: &ProjectClues<'_>, facts: &ProjectFact
         ranks.entry((is_doubtful, needs_compose && !resident.is_compose, rank)).or_default().push(project);
     }
 
-    let fallback = preferred(&released(&residents), &residents).filter(|_| clues.usage != ProjectUse::Services);
-    let Some(((_, is_unsuitable, _), nearest)) = ranks.pop_first() else {
-        // A restored project has no release, and so no commit by which its clone could be recognised.
-        let has_unreleased = residents.values().any(|it| it.keeps_running && it.history.is_none());
-        if has_unreleased && fallback.is_some_and(|project| evidence.of(project) == PathEvidence::OtherRepository) {
-            let place = format!("namespace {}", clues.namespace);
-            return Err(ambiguity(&place, &Vec::from_iter(residents.keys()), &residents).hint(NAME_HINT).into());
-        }
-        return Ok(None);
-    };
+    let Some(((_, is_unsuitable, _), nearest)) = ranks.pop_first() else { return Ok(None) };
 
     // A Compose file that was named with -f records no path, so it may be in this directory too.
-    if let Some(project) = fallback.filter(|project| is_unsuitable && evidence.of(project) == PathEvidence::Unknown) {
-        let Resident { is_compose, paths, history, .. } = &residents[project];
-        let is_in_git = history.and_then(ReleaseHistory::live).is_some_and(|live| !live.spec.commit.is_empty());
-        if *is_compose && paths.is_empty() && (repository.is_some() || !is_in_git) {
+    let of_compose = Vec::from_iter(residents.iter().filter(|(_, resident)| is_unsuitable && resident.is_compose));
+    if let [(project, Resident { paths, history: Some(history), .. })] = of_compose[..] {
+        let is_in_git = history.live().is_some_and(|live| !live.spec.commit.is_empty());
+        if evidence.of(project) == PathEvidence::Unknown && paths.is_empty() && (repository.is_some() || !is_in_git) {
             return Ok(Some(ProjectIdentity::new(project.clone(), ProjectBasis::Only)));
         }
     }
 
-    let Some(project) = preferred(&nearest, &residents) else {
-        let error = ambiguity("this checkout", &nearest, &residents).hint(NAME_HINT);
-        return if clues.usage == ProjectUse::Services { Ok(None) } else { Err(error.into()) };
-    };
-
     // Files that are applied one by one are separate projects, and the last change may have been in another one.
     let changed_at = |project: &String| residents[project].history?.newest()?.metadata.creation_timestamp;
-    let mut others = residents.iter().filter(|(other, _)| changed_at(other) > changed_at(project));
-    let newer = others.find_map(|(other, it)| {
-        it.history?
-            .rollback_target()
-            .filter(|_| clues.usage == ProjectUse::Releases && nearness(other) == Some(Nearness::Here))
-    });
-    let doubt =
-        newer.map(|it| format!("{0} has a newer release; `copepod rollback {0}` reverts that", it.spec.shown_name()));
-    Ok(Some(ProjectIdentity { project: project.clone(), basis: ProjectBasis::RecordedPath, doubt }))
+    let is_newer = |other: &&String| {
+        clues.usage == ProjectUse::Releases
+            && nearest.iter().all(|project| changed_at(other) > changed_at(project))
+            && nearness(other) == Some(Nearness::Here)
+            && residents[*other].history.and_then(ReleaseHistory::rollback_target).is_some()
+    };
+    let candidates = Vec::from_iter(nearest.iter().copied().chain(residents.keys().filter(is_newer)));
+
+    match candidates[..] {
+        [only] => Ok(Some(ProjectIdentity::new(only.clone(), ProjectBasis::RecordedPath))),
+        _ if clues.usage == ProjectUse::Services => Ok(None),
+        _ => Err(ambiguity("this checkout", &candidates, &residents).hint(NAME_HINT).into()),
+    }
 }
 
 pub(super) fn of_namespace(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decided<Option<ProjectIdentity>> {
@@ -174,20 +164,21 @@ pub(super) fn of_namespace(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> De
 
     let namespace = clues.namespace;
     let residents = residents(namespace, facts)?;
-    let released = released(&residents);
-    if let Some(project) = preferred(&released, &residents) {
-        let has_others = residents.iter().any(|(other, resident)| other != project && resident.keeps_running);
-        let name = shown_name(project, &residents);
-        let doubt = has_others.then(|| format!("this directory matches none of several projects, so {name} is used"));
-        return Ok(Some(ProjectIdentity { project: project.clone(), basis: ProjectBasis::Only, doubt }));
+
+    // A project that was restored from a backup runs without a release.
+    let candidates = residents.iter().filter(|(_, resident)| resident.history.is_some() || resident.keeps_running);
+    let candidates = Vec::from_iter(candidates.map(|(project, _)| project));
+    let has_releases = residents.values().any(|resident| resident.history.is_some());
+    if has_releases && let [only] = candidates[..] {
+        return Ok(Some(ProjectIdentity::new(only.clone(), ProjectBasis::Only)));
     }
 
     let error = if facts.limits.is_some() && facts.histories(namespace)?.is_none() {
         ProjectError::new(format!("there is no Compose file here, and you may not list the releases in {namespace}"))
-    } else if released.is_empty() {
+    } else if !has_releases {
         ProjectError::new(format!("there is no Compose file here, and namespace {namespace} has no releases"))
     } else {
-        ambiguity(&format!("namespace {namespace}"), &released, &residents)
+        ambiguity(&format!("namespace {namespace}"), &candidates, &residents)
     };
     Err(error
         .hint("run this in the directory of the project, name the project, or pass -n for another namespace")
@@ -293,29 +284,8 @@ fn residents<'a>(namespace: &str, facts: &'a ProjectFacts) -> Decided<Residents<
     Ok(residents)
 }
 
-fn released<'a>(residents: &'a Residents<'_>) -> Vec<&'a String> {
-    residents.iter().filter(|(_, resident)| resident.history.is_some()).map(|(project, _)| project).collect()
-}
-
-/// Returns the only candidate that was applied as a whole, or else the only one that runs pods, or else the only one.
-fn preferred<'a>(candidates: &[&'a String], residents: &Residents<'_>) -> Option<&'a String> {
-    let is_complete: fn(&ReleaseHistory) -> bool = |history| !history.is_of_single_files();
-    let runs_pods = |history: &ReleaseHistory| history.live().is_some_and(|live| live.spec.images().next().is_some());
-
-    for is_preferred in [is_complete, runs_pods] {
-        let mut preferred = candidates.iter().filter(|project| residents[**project].history.is_some_and(is_preferred));
-        if let Some(first) = preferred.next() {
-            return preferred.next().is_none().then_some(*first);
-        }
-    }
-    if let [only] = candidates { Some(only) } else { None }
-}
-
 fn ambiguity(place: &str, candidates: &[&String], residents: &Residents<'_>) -> ProjectError {
-    let names: Vec<&str> = candidates.iter().map(|project| shown_name(project, residents)).collect();
-    ProjectError::new(format!("{place} has several projects: {}", names.join(", ")))
-}
-
-fn shown_name<'a>(project: &'a str, residents: &Residents<'a>) -> &'a str {
-    residents[project].history.map_or(project, ReleaseHistory::shown_name)
+    let names =
+        candidates.iter().map(|name| residents[*name].history.map_or(name.as_str(), ReleaseHistory::shown_name));
+    ProjectError::new(format!("{place} has several projects: {}", Vec::from_iter(names).join(", ")))
 }

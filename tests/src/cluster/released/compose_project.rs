@@ -66,7 +66,7 @@ pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) 
     until_served(&stable, "index.html", "next\n");
     until_served(&stable, "upload", "kept");
 
-    as_deployer(&["rollback", "--yes"]);
+    as_deployer(&["rollback", "shop"]);
     assert_eq!(address(), stable);
     until_served(&stable, "index.html", "up\n");
     until_served(&stable, "upload", "kept");
@@ -80,7 +80,7 @@ pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
     let before = greeting();
     assert_eq!(before.trim(), "hello");
 
-    cluster.ok(&["rollback", "-n", "shop", "--to", "1", "--yes"]);
+    cluster.ok(&["rollback", "shop", "-n", "shop", "--to", "1"]);
     cluster.until("the site has the default greeting", || greeting().trim() == "none");
 }
 

@@ -133,11 +133,11 @@ fn a_command_changes_only_the_application_of_its_checkout() {
 }
 
 #[test]
-fn the_model_finds_a_rollback_of_another_application() {
+fn the_model_finds_a_rollback_that_ignores_its_directory() {
     let planted = Starts::new(Some(IdentityBug::OnlyComposeFilesSelect));
     let is_found = |seed: &u64| match planted.first_violation(*seed) {
-        Some((Violation::OtherApplication(_), steps)) => steps.last().unwrap().command == CheckoutCommand::Rollback,
-        _ => false,
+        Some((_, steps)) => steps.last().unwrap().command == CheckoutCommand::Rollback,
+        None => false,
     };
 
     let seed = (0..SEQUENCES).find(is_found).expect("the bug is found");

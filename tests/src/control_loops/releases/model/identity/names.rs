@@ -49,6 +49,23 @@ fn a_project_whose_workloads_have_all_moved_is_no_candidate() {
     assert_eq!(product.project_named("shop-old", Releases).unwrap(), "shop-old", "its name still selects it");
 }
 
+#[test]
+fn several_projects_are_listed_instead_of_guessed() {
+    let file = |path: &str, name| {
+        let paths = SourcePaths { paths: vec![SourcePath::File(path.into())], ..SourcePaths::default() };
+        ProjectCheckout { paths, ..directory("", &[("Deployment", name)]) }
+    };
+    let mut product = IdentityProduct::new(None);
+    product.apply(&directory("shop", &[("Deployment", "web")]), false).unwrap();
+    product.apply(&file("blog/posts.yaml", "posts"), false).unwrap();
+
+    for usage in [Releases, SetVariables] {
+        let error = product.project(&directory("/home/ada", &[]), None, usage).unwrap_err();
+        assert!(error.contains("has several projects") && error.contains("posts") && error.contains("shop"), "{error}");
+    }
+    assert_eq!(product.project(&directory("shop", &[]), None, Releases).unwrap(), "shop");
+}
+
 /// Returns a directory with workloads of these kinds and names.
 fn directory(path: &str, workloads: &[(&str, &str)]) -> ProjectCheckout {
     let paths = SourcePaths { paths: vec![SourcePath::Directory(path.into())], ..SourcePaths::default() };

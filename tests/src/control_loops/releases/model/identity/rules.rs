@@ -82,19 +82,9 @@ impl IdentityModel {
 
     /// The exception to the rule: a command in a directory that matches nothing means the namespace's only project,
     /// even though that is another checkout's. Scripts for namespaces with one project rely on it.
-    ///
-    /// Single files count only if nothing was applied as a whole, and a Secret only if there is no workload.
     fn choice_without_match(&self) -> Option<&'static Application> {
-        let rank = |application: &Application| match application.form {
-            Form::PipedSecret => 2,
-            Form::Manifests if application.file.is_some() => 1,
-            _ => 0,
-        };
-
-        let deployed = APPLICATIONS.iter().filter(|application| self.live(application).is_some());
-        let best = deployed.clone().map(rank).min()?;
-        let candidates: Vec<_> = deployed.filter(|application| rank(application) == best).collect();
-        if let [only] = candidates[..] { Some(only) } else { None }
+        let deployed: Vec<_> = APPLICATIONS.iter().filter(|application| self.live(application).is_some()).collect();
+        if let [only] = deployed[..] { Some(only) } else { None }
     }
 
     fn apply(&mut self, step: &CheckoutStep, has_worker: bool, prunes: bool) {
