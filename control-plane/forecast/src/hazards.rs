@@ -3,6 +3,8 @@
 //! Each rule compares the cluster before and after the requests. It returns at once unless a request concerns it, so
 //! that an ordinary deploy pays nothing.
 
+mod sites;
+
 use std::collections::BTreeSet;
 
 use copepod_api::{
@@ -21,6 +23,7 @@ const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
     // Writers.
 
     // Sites.
+    sites::opened,
 
     // Nodes.
 ];

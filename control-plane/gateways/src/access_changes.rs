@@ -1,7 +1,9 @@
-//! Warns when a transaction removes an access rule from a host, or closes a route because of a missing object.
+//! Finds the paths that a transaction opens, and the routes that it closes because of a missing object.
 //!
 //! A rule may move between objects, for example when a Compose service is renamed. So the comparison is not between
 //! versions of one object, but between the routes that serve each path of a host before and after the transaction.
+
+pub mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +30,21 @@ const REFERENCED_KINDS: [Resource; 5] = [INGRESS_CLASSES, NETWORK_POLICIES, REFE
 /// An object of a transaction as it will be stored, or `None` for a deletion.
 pub type StoredWrite = (Key, Option<Value>);
 
+/// A path that is served with fewer rules than before, or a new one with fewer rules than the path above it.
+pub struct OpenedPath {
+    /// The written route that has the host.
+    pub route: Key,
+    /// `HOST/PATH`.
+    pub address: String,
+    /// The names of the rules, as in "an allow list and basic auth".
+    pub missing: String,
+    /// The route that served the path with more rules. It is `None` if only the path above has them.
+    pub previous_route: Option<Key>,
+}
+
+/// A path without a final slash, and whether it is exact.
+type SitePath = (String, bool);
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum AccessRule {
     AllowList,
@@ -38,17 +55,18 @@ enum AccessRule {
 }
 
 /// Who may use a path.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct PathAccess {
+    route: Key,
     rules: BTreeSet<AccessRule>,
     /// Nobody may, because a rule cannot be enforced.
     is_closed: bool,
 }
 
-/// The paths of one host in one namespace, each without a final slash and with whether it is exact.
+/// The paths of one host in one namespace.
 #[derive(Default)]
 struct HostAccess {
-    paths: BTreeMap<(String, bool), PathAccess>,
+    paths: BTreeMap<SitePath, PathAccess>,
     /// This rule applies to all paths.
     requires_certificate: bool,
 }
@@ -62,31 +80,51 @@ pub fn is_relevant(key: &Key) -> bool {
     is_route(key) || REFERENCED_KINDS.contains(&key.resource)
 }
 
-/// Returns the warnings for a transaction, each with the route that it belongs to.
+/// Returns a warning for each written Ingress that other objects close.
 pub fn warnings(before: &View, writes: &[StoredWrite], now: Timestamp) -> Vec<(Key, String)> {
+    let after = with_writes(before, writes, now);
+    writes.iter().filter_map(|(key, _)| Some((key.clone(), closure(&after, key)?))).collect()
+}
+
+/// Returns the opened paths of all hosts that these routes have or had.
+pub fn opened_paths<'a>(before: &View, after: &View, routes: impl IntoIterator<Item = &'a Key>) -> Vec<OpenedPath> {
+    let mut opened = Vec::new();
+    let mut compared = BTreeSet::new();
+    for key in routes {
+        let versions = [before.object(key), after.object(key)];
+        for host in versions.into_iter().flatten().flat_map(|object| hosts(object)) {
+            if compared.insert((key.namespace(), host.clone())) {
+                opened.extend(opened_paths_of_host(before, after, key, &host));
+            }
+        }
+    }
+    opened
+}
+
+/// Returns whether a route serves the same hosts and paths in both views.
+pub fn has_same_paths(before: &View, after: &View, route: &Key) -> bool {
+    let served = |view: &View| {
+        let mut served = BTreeSet::new();
+        let object = view.object(route)?;
+        for host in hosts(object) {
+            let mut access = HostAccess::default();
+            access.add_object(view, object, &host);
+            served.extend(access.paths.into_keys().map(|path| (host.clone(), path)));
+        }
+        Some(served)
+    };
+    served(before) == served(after)
+}
+
+fn with_writes(view: &View, writes: &[StoredWrite], now: Timestamp) -> View {
     let op = |(key, object): &StoredWrite| match object {
         Some(object) => {
             Some(Op::Put { key: key.clone(), body: EncodedObject::encode(object), expect: Precondition::Any })
         }
-        None => before.object(key).map(|_| Op::Delete { key: key.clone(), expect: Precondition::Any }),
+        None => view.object(key).map(|_| Op::Delete { key: key.clone(), expect: Precondition::Any }),
     };
-    let Ok((after, _)) = before.apply(&Txn { ops: writes.iter().filter_map(op).collect() }, now) else {
-        return Vec::new();
-    };
-
-    let mut warnings = Vec::new();
-    let mut compared = BTreeSet::new();
-    for (key, _) in writes.iter().filter(|(key, _)| is_route(key)) {
-        warnings.extend(closure(&after, key).map(|warning| (key.clone(), warning)));
-
-        let versions = [before.object(key), after.object(key)];
-        for host in versions.into_iter().flatten().flat_map(|object| hosts(object)) {
-            if compared.insert((key.namespace(), host.clone())) {
-                warnings.extend(loss(before, &after, key.namespace(), &host).map(|warning| (key.clone(), warning)));
-            }
-        }
-    }
-    warnings
+    let txn = Txn { ops: writes.iter().filter_map(op).collect() };
+    view.apply(&txn, now).map_or_else(|_| view.clone(), |(after, _)| after)
 }
 
 /// Returns why other objects close an Ingress. Admission already warns of the causes within the Ingress.
@@ -110,32 +148,57 @@ fn hosts(object: &Object) -> Vec<String> {
     if hosts.is_empty() { vec![String::new()] } else { hosts }
 }
 
-/// Describes the first path of a host that is still served, but with fewer rules.
-fn loss(before: &View, after: &View, namespace: &str, host: &str) -> Option<String> {
-    let old = HostAccess::of(before, namespace, host);
-    let new = HostAccess::of(after, namespace, host);
+fn opened_paths_of_host(before: &View, after: &View, route: &Key, host: &str) -> Vec<OpenedPath> {
+    let old = HostAccess::of(before, route.namespace(), host);
+    let new = HostAccess::of(after, route.namespace(), host);
 
-    let paths: BTreeSet<&(String, bool)> = old.paths.keys().chain(new.paths.keys()).collect();
-    paths.into_iter().find_map(|path| {
-        let (old, new) = (old.at(path)?, new.at(path).filter(|access| !access.is_closed)?);
-        let lost: Vec<&str> = old.rules.difference(&new.rules).map(|rule| rule.name()).collect();
+    let mut opened = Vec::new();
+    for path in BTreeSet::from_iter(old.paths.keys().chain(new.paths.keys())) {
+        let Some(access) = new.at(path).filter(|access| !access.is_closed) else { continue };
+        let previous = old.at(path).filter(|previous| !previous.rules.is_subset(&access.rules));
+        let above = new.routes_for(path).nth(1).filter(|_| !old.paths.contains_key(path)).map(|(_, above)| above);
+
+        let expected: BTreeSet<AccessRule> = previous.iter().chain(above).flat_map(|it| it.rules.clone()).collect();
+        let missing: Vec<&str> = expected.difference(&access.rules).map(|rule| rule.name()).collect();
+        if missing.is_empty() {
+            continue;
+        }
+
         let host = if host.is_empty() { "*" } else { host };
-        (!lost.is_empty()).then(|| {
-            format!(
-                "{host}{} loses an access rule, and is served without {}; to keep the rule, add it to the labels of the \
-                 Compose service or to the manifest",
-                path.0,
-                lost.join(" and ")
-            )
-        })
-    })
+        opened.push(OpenedPath {
+            route: route.clone(),
+            address: format!("{host}/{}", path.0.trim_start_matches('/')),
+            missing: missing.join(" and "),
+            previous_route: previous.map(|previous| previous.route),
+        });
+    }
+    opened
+}
+
+/// A pattern counts as its literal start.
+fn site_path(path: &str, is_exact: bool) -> SitePath {
+    let literal = path.split(['(', '[', '*', '\\', '$']).next().unwrap_or_default().trim_end_matches(['/', '.']);
+    (literal.to_owned(), is_exact)
 }
 
 impl AccessRule {
+    fn all_of(options: &IngressOptions) -> BTreeSet<AccessRule> {
+        let others = options.action.access.clone().unwrap_or_default();
+        let certificate = options.client_certificate.as_ref().filter(|(_, rule)| !rule.allows_missing);
+        let rules = [
+            (!options.action.allowed_clients.is_empty()).then_some(AccessRule::AllowList),
+            (!others.denied_clients.is_empty()).then_some(AccessRule::DenyList),
+            others.basic_auth.map(|_| AccessRule::BasicAuth),
+            others.forward_auth.map(|_| AccessRule::ForwardAuth),
+            certificate.map(|_| AccessRule::ClientCertificate),
+        ];
+        rules.into_iter().flatten().collect()
+    }
+
     fn name(self) -> &'static str {
         match self {
-            AccessRule::AllowList => "its allow list",
-            AccessRule::DenyList => "its deny list",
+            AccessRule::AllowList => "an allow list",
+            AccessRule::DenyList => "a deny list",
             AccessRule::BasicAuth => "basic auth",
             AccessRule::ForwardAuth => "forward auth",
             AccessRule::ClientCertificate => "client certificates",
@@ -146,41 +209,39 @@ impl AccessRule {
 impl HostAccess {
     fn of(view: &View, namespace: &str, host: &str) -> HostAccess {
         let pattern = host.replace('*', "+");
-        let is_near = |object: &Object| object.key.namespace() == namespace && !object.meta.is_terminating();
+        let ingresses = index::with_hosts(view, &INGRESSES, [pattern.as_str()]);
+
         let mut access = HostAccess::default();
-        for ingress in index::with_hosts(view, &INGRESSES, [pattern.as_str()]).into_iter().filter(|it| is_near(it)) {
-            access.add_ingress(view, ingress, &pattern);
-        }
-        for route in index::with_hosts(view, &HTTP_ROUTES, [host]).into_iter().filter(|it| is_near(it)) {
-            access.add_route(&objects::read::<Route>(route));
+        for object in ingresses.into_iter().chain(index::with_hosts(view, &HTTP_ROUTES, [host])) {
+            if object.key.namespace() == namespace && !object.meta.is_terminating() {
+                access.add_object(view, object, host);
+            }
         }
         access
     }
 
-    fn add_ingress(&mut self, view: &View, ingress: &Object, host: &str) {
-        let Some(outline) = IngressOutline::served(view, ingress) else { return };
-        let Some(paths) = outline.paths.get(host) else { return };
-        let options = IngressOptions::of(ingress);
-        self.requires_certificate |= options.client_certificate.is_some_and(|(_, rule)| !rule.allows_missing);
+    fn add_object(&mut self, view: &View, object: &Object, host: &str) {
+        if object.key.resource != INGRESSES {
+            return self.add_route(&object.key, &objects::read::<Route>(object));
+        }
 
-        let others = options.action.access.unwrap_or_default();
-        let rules = [
-            (!options.action.allowed_clients.is_empty()).then_some(AccessRule::AllowList),
-            (!others.denied_clients.is_empty()).then_some(AccessRule::DenyList),
-            others.basic_auth.map(|_| AccessRule::BasicAuth),
-            others.forward_auth.map(|_| AccessRule::ForwardAuth),
-        ];
-        let access = PathAccess { rules: rules.into_iter().flatten().collect(), is_closed: options.closure.is_some() };
+        let Some(outline) = IngressOutline::served(view, object) else { return };
+        let Some(paths) = outline.paths.get(&host.replace('*', "+")) else { return };
+        let options = IngressOptions::of(object);
+        let rules = AccessRule::all_of(&options);
+        self.requires_certificate |= rules.contains(&AccessRule::ClientCertificate);
+
+        let access = PathAccess { route: object.key.clone(), rules, is_closed: options.closure.is_some() };
         for (path, is_exact) in paths {
             self.add(path, *is_exact, &access);
         }
     }
 
-    fn add_route(&mut self, route: &Route) {
+    fn add_route(&mut self, key: &Key, route: &Route) {
         for rule in &route.spec.rules {
             let mut filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
             let login = filters.any(|filter| filter.external_auth.is_some()).then_some(AccessRule::ForwardAuth);
-            let access = PathAccess { rules: login.into_iter().collect(), is_closed: false };
+            let access = PathAccess { route: key.clone(), rules: login.into_iter().collect(), is_closed: false };
             if rule.matches.is_empty() {
                 self.add("", false, &access);
             }
@@ -190,19 +251,27 @@ impl HostAccess {
         }
     }
 
-    /// Of several routes with the same path, the guarded one counts. A pattern counts as its literal start.
+    /// Of several routes with the same path, the guarded one counts.
     fn add(&mut self, path: &str, is_exact: bool, access: &PathAccess) {
-        let literal = path.split(['(', '[', '*', '\\', '$']).next().unwrap_or_default().trim_end_matches(['/', '.']);
-        let known = self.paths.entry((literal.to_owned(), is_exact)).or_default();
+        let known = self.paths.entry(site_path(path, is_exact)).or_insert_with(|| access.clone());
+        if known.rules.is_empty() {
+            known.route = access.route.clone();
+        }
         known.rules.extend(&access.rules);
         known.is_closed |= access.is_closed;
     }
 
-    /// Returns the access of the most specific route for a path, or `None` if no route serves it.
-    fn at(&self, (path, is_exact): &(String, bool)) -> Option<PathAccess> {
+    /// Returns the routes that match a path, beginning with the most specific one.
+    fn routes_for(&self, (path, is_exact): &SitePath) -> impl Iterator<Item = (&SitePath, &PathAccess)> {
+        let exact = is_exact.then_some((path.as_str(), true));
         let parents = path.rmatch_indices('/').map(|(end, _)| (&path[..end], false));
-        let mut candidates = [(path.as_str(), *is_exact), (path.as_str(), false)].into_iter().chain(parents);
-        let mut access = candidates.find_map(|(path, is_exact)| self.paths.get(&(path.to_owned(), is_exact)))?.clone();
+        let candidates = exact.into_iter().chain([(path.as_str(), false)]).chain(parents);
+        candidates.filter_map(|(path, is_exact)| self.paths.get_key_value(&(path.to_owned(), is_exact)))
+    }
+
+    /// Returns who may use a path, or `None` if no route serves it.
+    fn at(&self, path: &SitePath) -> Option<PathAccess> {
+        let mut access = self.routes_for(path).next()?.1.clone();
         access.rules.extend(self.requires_certificate.then_some(AccessRule::ClientCertificate));
         Some(access)
     }

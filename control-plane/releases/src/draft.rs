@@ -16,7 +16,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    images,
+    images, kept_access,
     ownership::ProjectMarks,
     steps::{self, Member},
     writes::{self, ReleaseWriter},
@@ -162,7 +162,14 @@ impl ReleaseDraft {
     }
 
     /// All steps at once, for a dry run. The first requests stand for the objects that the client sent, one for each.
+    /// A rollback may leave some out.
     pub fn trial(&self, view: &View) -> Vec<Request> {
+        let mut requests = self.recorded_writes(view);
+        kept_access::keep(view, &self.namespace, &mut requests);
+        requests
+    }
+
+    pub(crate) fn recorded_writes(&self, view: &View) -> Vec<Request> {
         let writer = self.writer(view);
         let members = self.spec.objects.iter().zip(&self.content.manifests).enumerate();
         let tried = members.filter(|(index, (object, _))| *index < self.n_sent || object.step.is_some());

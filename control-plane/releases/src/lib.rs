@@ -17,6 +17,7 @@ mod export;
 mod host_name;
 mod images;
 pub mod judged;
+mod kept_access;
 mod observed;
 mod ownership;
 pub mod pins;
@@ -43,6 +44,7 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     Key, Resource, Status, StatusResult,
+    json::text_at,
     releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory, content::ReleaseContent},
     resource::{
         CUSTOM_RESOURCE_DEFINITIONS, JOBS, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS,
@@ -56,6 +58,7 @@ pub use ownership::has_ended;
 pub use pushed_tags::move_tags;
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config};
 pub use revert::{revert_rollout, revert_steps};
+use serde_json::Value;
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
 pub use steps::needed_by_first_migrations;
 
@@ -67,6 +70,11 @@ pub fn holds_data(resource: &Resource) -> bool {
 /// Returns whether a rollback writes existing objects of this resource. It runs nothing again, and leaves data alone.
 fn is_restorable(resource: &Resource) -> bool {
     ![JOBS, PODS].contains(resource) && !holds_data(resource)
+}
+
+/// Returns a name such as `service/web`.
+fn label(manifest: &Value) -> String {
+    format!("{}/{}", text_at(manifest, "kind").to_lowercase(), text_at(manifest, "metadata.name"))
 }
 
 pub fn history(view: &View, namespace: &str, project: &str) -> ReleaseHistory {

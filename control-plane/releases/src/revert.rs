@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Key, Request, Status, StatusResult, Timestamp, group_version,
+    CollectMap, Key, Status, StatusResult, Timestamp, group_version,
     json::{self, at, text_at},
     releases::{
         Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleaseSpec, ReleasedObject, content::ReleaseContent,
@@ -15,15 +15,16 @@ use serde_json::Value;
 use crate::{
     ReleaseDraft, ReleaseStart,
     draft::member,
-    is_restorable,
+    is_restorable, kept_access,
     ownership::ProjectMarks,
     previous_states, rollback, snapshot,
     steps::Member,
     writes::{ReleaseWriter, target},
 };
 
-/// Reverts the steps that a release applied before its migration failed. Objects that these steps created stay.
-pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResult<Vec<Request>> {
+/// Reverts the steps that a release applied before its migration failed. Objects that these steps created stay. The
+/// result has only writes and warnings.
+pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResult<ReleaseStart> {
     let mut content = crate::content(view, failed)?;
     content.options = rollback::options(content.options, live);
 
@@ -34,7 +35,9 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
 
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
     let writer = ReleaseWriter { view, namespace: &failed.metadata.namespace, spec: &spec, content: &content };
-    Ok(writer.with_restarts(restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect()))
+    let mut writes = restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect();
+    let warnings = Vec::from_iter(kept_access::keep(view, writer.namespace, &mut writes));
+    Ok(ReleaseStart { writes: writer.with_restarts(writes), warnings, ..ReleaseStart::default() })
 }
 
 /// Starts the automatic rollback of a release that was rolled out. The releases between it and `previous` never had an
@@ -115,8 +118,10 @@ pub fn revert_rollout(
 
     let writer = draft.writer(view);
     let applies = restored.values().map(|(object, manifest)| writer.apply(object, manifest));
-    let writes = writer.with_restarts(applies.chain(writer.deletions()).collect());
-    Ok(ReleaseStart { writes, ..draft.start(view, &BTreeSet::from([failed.key()]), now)? })
+    let mut writes = applies.chain(writer.deletions()).collect();
+    let warnings = Vec::from_iter(kept_access::keep(view, namespace, &mut writes));
+    let writes = writer.with_restarts(writes);
+    Ok(ReleaseStart { writes, warnings, ..draft.start(view, &BTreeSet::from([failed.key()]), now)? })
 }
 
 /// The changes of a release to objects that its project still owns.

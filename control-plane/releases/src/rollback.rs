@@ -24,7 +24,7 @@ use serde_json::Value;
 use crate::{
     ReleaseDraft,
     draft::{carry_over, members_of},
-    holds_data, images, is_restorable,
+    holds_data, images, is_restorable, kept_access, label,
     ownership::{ProjectMarks, other_user_among},
     pins::{self, UnlistedDigest},
     steps::{self, Member},
@@ -134,6 +134,7 @@ impl ReleaseDraft {
         let cause = ReleaseCause::Rollback;
         let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
         draft.warnings.extend(warnings);
+        draft.warnings.extend(kept_access::keep(view, namespace, &mut draft.recorded_writes(view)));
         draft.unlisted = unlisted;
         Ok(draft)
     }
@@ -288,9 +289,4 @@ fn owns_claim(view: &View, object: &Object) -> bool {
         }
     }
     false
-}
-
-/// Returns a name such as `service/web`.
-fn label(manifest: &Value) -> String {
-    format!("{}/{}", text_at(manifest, "kind").to_lowercase(), text_at(manifest, "metadata.name"))
 }

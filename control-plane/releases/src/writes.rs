@@ -17,7 +17,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{
-    host_name,
+    host_name, kept_access,
     restarts::{self, ConfigRestart, RestartMethod},
     scale,
 };
@@ -44,6 +44,7 @@ impl ReleaseWriter<'_> {
         if steps.contains(&self.spec.last_step()) {
             requests.extend(self.deletions());
         }
+        kept_access::keep(self.view, self.namespace, &mut requests);
         self.with_restarts(requests)
     }
 

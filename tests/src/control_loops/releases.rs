@@ -3,6 +3,7 @@
 mod export;
 mod first_start;
 mod jobs;
+mod kept_access;
 mod late_pins;
 mod model;
 mod moved_pins;

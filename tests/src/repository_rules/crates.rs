@@ -44,7 +44,7 @@ pub const CRATES: &[CrateRule] = &[
     pure("gateways", &["api", "routes", "store"]),
     pure("registry", &["api", "store", "access", "cel", "gateways"]),
     pure("scheduler", &["api", "store"]),
-    pure("releases", &["api", "store", "access"]),
+    pure("releases", &["api", "store", "access", "gateways"]),
     pure("controllers", &["api", "problems", "store", "gateways", "releases", "scheduler"]),
     pure("forecast", &["api", "upgrades", "store", "problems", "registry", "scheduler", "controllers"]),
     pure("volume-operations", &["api", "upgrades", "store", "controllers", "forecast"]),

@@ -236,12 +236,13 @@ impl Project<'_> {
         }
         let live = self.history.live()?;
         let reverts = copepod_releases::revert_steps(view, failed, live)
-            .and_then(|mut requests| writes::authorize(view, &mut requests, self.now).map(|()| requests));
+            .and_then(|mut start| writes::authorize(view, &mut start.writes, self.now).map(|()| start));
 
         Some(match reverts {
             // The record goes first: this is no change that the user has made, and no undo of theirs is about it.
-            Ok(requests) => {
-                [self.report(failed, &ReleaseStatus { reverted: true, ..status.clone() }), requests].concat()
+            Ok(start) => {
+                let status = with_warnings(ReleaseStatus { reverted: true, ..status.clone() }, &start.warnings);
+                [self.report(failed, &status), start.writes].concat()
             }
             Err(refusal) => self.give_up_reverting(failed, &refusal),
         })
@@ -310,7 +311,7 @@ impl Project<'_> {
         match start {
             Ok(start) => {
                 let status = ReleaseStatus { phase: ReleasePhase::RolledBack, since: Some(self.now), ..failed };
-                let mut requests = self.report(live, &status);
+                let mut requests = self.report(live, &with_warnings(status, &start.warnings));
                 // The history names the first request's user and purpose.
                 let purpose = start.writes.first().and_then(|write| write.options.purpose.clone());
                 requests.iter_mut().for_each(|request| request.options.purpose.clone_from(&purpose));
@@ -345,6 +346,11 @@ impl Project<'_> {
         }
         requests
     }
+}
+
+fn with_warnings(mut status: ReleaseStatus, warnings: &[String]) -> ReleaseStatus {
+    status.message.extend(warnings.iter().flat_map(|warning| ["; ", warning]));
+    status
 }
 
 fn not_rolled_back(failed: ReleaseStatus, refusal: &Status) -> ReleaseStatus {

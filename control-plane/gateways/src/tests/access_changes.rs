@@ -1,9 +1,9 @@
-//! The warnings for transactions that change who may use a host.
+//! Transactions that change who may use a host.
 
 use copepod_api::resource::SECRETS;
 
 use super::*;
-use crate::access_changes::{StoredWrite, warnings};
+use crate::access_changes::{StoredWrite, opened_paths, rollback::keep_rules, warnings};
 
 /// `NAME PATH RULE...` is an Ingress for `a.test`, or an HTTPRoute if the name is `route`. A name alone deletes it.
 fn write(line: &str) -> StoredWrite {
@@ -34,37 +34,81 @@ fn writes(lines: &str) -> Vec<StoredWrite> {
     lines.replace("LOGIN", "auth-url=http://$host/auth").split("; ").map(write).collect()
 }
 
+fn commit(cluster: &mut Cluster, writes: Vec<StoredWrite>) {
+    for (key, object) in writes {
+        match object {
+            Some(object) => cluster.store(key.resource.clone(), "default", key.name(), object),
+            None => cluster.delete(key.resource.clone(), "default", key.name()),
+        }
+    }
+}
+
+/// Commits the writes, and returns the paths that they open.
+fn opened(cluster: &mut Cluster, writes: Vec<StoredWrite>) -> String {
+    let before = cluster.view.clone();
+    commit(cluster, writes.clone());
+
+    let paths = opened_paths(&before, &cluster.view, writes.iter().map(|(key, _)| key));
+    Vec::from_iter(paths.iter().map(|path| format!("{}: {}", path.address, path.missing))).join(", ")
+}
+
 #[test]
-fn a_path_that_is_served_with_fewer_rules_is_reported() {
+fn a_path_that_is_served_with_fewer_rules_is_found() {
     for (before, change, expected) in [
-        ("web / ALLOW", "web /", Some(("", "its allow list"))),
-        ("web / ALLOW LOGIN", "site /; web", Some(("", "its allow list and forward auth"))),
-        ("web / auth-type=basic auth-secret=users", "web / ALLOW", Some(("", "basic auth"))),
-        ("web /; admin /admin ALLOW", "admin", Some(("/admin", "its allow list"))),
-        ("web / ALLOW", "api /api/", Some(("/api", "its allow list"))),
-        ("web /; admin /admin(/|$)(.*) use-regex=true ALLOW", "admin /admin", Some(("/admin", "its allow list"))),
-        ("web /; api /api auth-tls-secret=ca", "api", Some(("", "client certificates"))),
-        ("route / login", "route /", Some(("", "forward auth"))),
-        ("web / ALLOW", "route /; web", Some(("", "its allow list"))),
+        ("web / ALLOW", "web /", "a.test/: an allow list"),
+        ("web / ALLOW LOGIN", "site /; web", "a.test/: an allow list and forward auth"),
+        ("web / auth-type=basic auth-secret=users", "web / ALLOW", "a.test/: basic auth"),
+        ("web /; admin /admin ALLOW", "admin", "a.test/admin: an allow list"),
+        ("web / ALLOW", "api /api/", "a.test/api: an allow list"),
+        ("web", "web / ALLOW; api /api", "a.test/api: an allow list"),
+        ("web /; admin /admin(/|$)(.*) use-regex=true ALLOW", "admin /admin", "a.test/admin: an allow list"),
+        ("web /; api /api auth-tls-secret=ca", "api", "a.test/: client certificates, a.test/api: client certificates"),
+        ("route / login", "route /", "a.test/: forward auth"),
+        ("web / ALLOW", "route /; web", "a.test/: an allow list"),
         // The rule moves, the path is no longer served, or the guarded Ingress still gets the requests.
-        ("web / ALLOW", "site / ALLOW; web", None),
-        ("web / LOGIN", "route / login; web", None),
-        ("web / ALLOW", "web", None),
-        ("web / ALLOW", "site /", None),
-        ("web /admin ALLOW", "site /administration", None),
-        ("web / ALLOW", "web / auth-type=digest", None),
-        ("web /", "web / ALLOW", None),
+        ("web / ALLOW", "site / ALLOW; web", ""),
+        ("web / LOGIN", "route / login; web", ""),
+        ("web / ALLOW", "web", ""),
+        ("web / ALLOW", "site /", ""),
+        ("web /admin ALLOW", "site /administration", ""),
+        ("web / ALLOW", "web / auth-type=digest", ""),
+        ("web /", "web / ALLOW", ""),
+        // A path that is open already stays open, and a new one has all rules.
+        ("web / ALLOW; api /api", "web / ALLOW; api /api", ""),
+        ("web /; api /api", "web / ALLOW; hooks /api; api", ""),
+        ("web", "web / ALLOW; api /api ALLOW LOGIN", ""),
+        ("web", "web / auth-tls-secret=ca; api /api", ""),
     ] {
         let mut cluster = Cluster::new();
-        for (key, object) in writes(before) {
-            cluster.store(key.resource.clone(), "default", key.name(), object.unwrap());
-        }
+        commit(&mut cluster, writes(before));
+        assert_eq!(opened(&mut cluster, writes(change)), expected, "{before} -> {change}");
+    }
+}
 
-        let found = warnings(&cluster.view, &writes(change), cluster.now());
-        let found: Vec<&str> = found.iter().filter_map(|(_, warning)| warning.split(';').next()).collect();
-        let expected =
-            expected.map(|(path, rules)| format!("a.test{path} loses an access rule, and is served without {rules}"));
-        assert_eq!(found, Vec::from_iter(expected), "{before} -> {change}");
+#[test]
+fn a_rollback_keeps_the_live_rules() {
+    for (live, rollback, expected) in [
+        ("web / ALLOW", "web /", "web / ALLOW"),
+        ("web / ALLOW", "web / whitelist-source-range=0.0.0.0/0 LOGIN", "web / ALLOW LOGIN"),
+        ("web / ALLOW", "web / LOGIN satisfy=any", "web / ALLOW LOGIN"),
+        ("site / ALLOW", "web /; site", "web / ALLOW; site"),
+        ("web / ALLOW", "api /api", "api /api ALLOW"),
+        ("web /; admin /admin ALLOW", "web /; admin", "web /; admin /admin ALLOW"),
+        ("route / login", "route; web /", ""),
+        // Nothing would be opened.
+        ("web /", "web / ALLOW", "web / ALLOW"),
+        ("web / ALLOW; admin /admin ALLOW", "web / ALLOW; admin", "web / ALLOW; admin"),
+        ("web / ALLOW", "web", "web"),
+    ] {
+        let mut cluster = Cluster::new();
+        commit(&mut cluster, writes(live));
+        let mut kept = BTreeMap::from_iter(writes(rollback));
+        let manifests = BTreeMap::from_iter(writes(live));
+        keep_rules(&cluster.view, "default", &mut kept, |object| manifests[&object.key].clone().unwrap());
+
+        let expected = if expected.is_empty() { Vec::new() } else { writes(expected) };
+        assert_eq!(kept, BTreeMap::from_iter(expected), "{live} -> {rollback}");
+        assert_eq!(opened(&mut cluster, Vec::from_iter(kept)), "", "{live} -> {rollback}");
     }
 }
 

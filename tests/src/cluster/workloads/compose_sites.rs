@@ -56,14 +56,17 @@ fn a_site_has_its_redirect_path_and_password_in_the_file() {
     cluster.until("the password opens the path", || visit("https://ann:right@shop.test/admin/page").trim() == "staff");
     assert!(visit("https://shop.test/admin/page").starts_with("401"));
 
-    // The rule follows the labels to a new name, and its loss is reported.
+    // The rule follows the labels to a new name, and its loss has to be accepted once.
     let renamed = project.replace("  admin:", "  staff:");
-    assert!(!run(&renamed, &["plan", "--prune"]).contains("access rule"));
+    assert!(!run(&renamed, &["plan", "--prune"]).contains("opens-site"));
     let open = renamed.lines().filter(|line| !line.contains("auth-type")).collect::<Vec<_>>().join("\n");
-    for command in ["plan", "apply"] {
-        let said = run(&open, &[command, "--prune"]);
-        assert!(said.contains("warning: shop.test/admin loses an access rule"), "{said}");
-    }
+    let said = run(&open, &["plan", "--prune"]);
+    assert!(said.contains("--accept opens-site:shop.test/admin"), "{said}");
+    let said = cluster.fails(&["apply", "--prune", "-f", directory.to_str().expect("a plain path")]);
+    assert!(said.contains("serve shop.test/admin without basic auth"), "{said}");
+    assert!(visit("https://shop.test/admin/page").starts_with("401"));
+    run(&open, &["apply", "--prune", "--accept", "opens-site:shop.test/admin"]);
+    run(&open, &["apply", "--prune"]);
 
     cluster.ok(&["stop", "web"]);
     let page = "503 Service Unavailable: this site is not available right now; please try again later";

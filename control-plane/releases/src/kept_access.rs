@@ -1,0 +1,89 @@
+//! Keeps the live access rules of sites, and their Secrets, in every rollback. So a rollback never opens a site, and the
+//! review has no reason to refuse it.
+//!
+//! As with replicas, the record has the manifests from the files, and only the writes differ.
+
+use copepod_api::{
+    CollectMap, Object, Patch, Request, RequestAction, group_version,
+    json::{self, at, each, find_mut, map_at, set_field, text_at},
+    request::TxnPurpose,
+    resource::SECRETS,
+};
+use copepod_gateways::access_changes::{
+    is_route,
+    rollback::{RouteWrites, keep_rules},
+};
+use copepod_store::View;
+use serde_json::{Value, json};
+
+use crate::{config_data, label, ownership::is_own_apply, snapshot};
+
+/// Changes or drops requests of a rollback. Returns the line that reports what is kept.
+pub fn keep(view: &View, namespace: &str, requests: &mut Vec<Request>) -> Option<String> {
+    requests.first().filter(|first| matches!(first.options.purpose, Some(TxnPurpose::Rollback(_))))?;
+
+    let routes = requests.iter().filter(|request| is_route(&request.target.key()));
+    let mut writes: RouteWrites = routes.map(|it| (it.target.key(), applied_manifest(it).cloned())).collect_map();
+    let secrets = keep_rules(view, namespace, &mut writes, |live| snapshot::take(live, &Value::Null));
+
+    let mut kept = Vec::new();
+    requests.retain_mut(|request| {
+        let key = request.target.key();
+        let live = view.object(&key).map(|live| &**live);
+        let restored = applied_manifest(request);
+
+        let Some(write) = writes.remove(&key) else {
+            let is_left = is_route(&key) || secrets.contains(&key) && live.is_some_and(|it| changes_data(it, restored));
+            kept.extend(live.filter(|_| is_left).map(|live| label(&live.to_value())));
+            return !is_left;
+        };
+
+        let manifest = write.map(|manifest| with_ownership(manifest, restored, live));
+        if let Some(manifest) = manifest.filter(|manifest| Some(manifest) != restored) {
+            kept.push(label(&manifest));
+            request.target.version = group_version(text_at(&manifest, "apiVersion")).version.to_string().into();
+            request.action = RequestAction::Patch { patch: Patch::Apply(manifest) };
+        }
+        true
+    });
+
+    (!kept.is_empty()).then(|| format!("the rollback keeps the current access rules in {}", kept.join(", ")))
+}
+
+fn applied_manifest(request: &Request) -> Option<&Value> {
+    let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action else { return None };
+    Some(manifest)
+}
+
+fn changes_data(secret: &Object, manifest: Option<&Value>) -> bool {
+    manifest.is_none_or(|it| config_data::entries(&SECRETS, it) != config_data::entries(&SECRETS, &secret.to_value()))
+}
+
+/// Leaves each kept annotation with its manager, so that the next apply treats it as it would have before.
+fn with_ownership(mut manifest: Value, restored: Option<&Value>, live: Option<&Object>) -> Value {
+    let Some(restored) = restored else { return manifest };
+    let live = live.map(Object::to_value).unwrap_or_default();
+    let stated = at(restored, "metadata.annotations");
+
+    let added = map_at(&manifest, "metadata.annotations").filter(|(name, value)| stated[name] != **value);
+    for (name, value) in Vec::from_iter(added.map(|(name, value)| (name.to_owned(), value.clone()))) {
+        let stays = stated[&name].is_null()
+            && at(&live, "metadata.annotations")[&name] == value
+            && !snapshot::is_removed_if_omitted(&live, "f:metadata.f:annotations", &name);
+        if stays {
+            find_mut(&mut manifest, "metadata.annotations").into_iter().for_each(|all| json::remove(all, &name));
+            continue;
+        }
+
+        // An automatic rollback restores the previous field managers. No apply could remove an annotation without one.
+        let entries = find_mut(&mut manifest, "metadata").into_iter().flat_map(|it| each(it, "managedFields"));
+        for entry in entries.filter(|entry| is_own_apply(entry)) {
+            set_field(entry, ["fieldsV1", "f:metadata", "f:annotations", &format!("f:{name}")], json!({}));
+        }
+    }
+
+    if at(&manifest, "metadata.annotations") == &json!({}) && stated.is_null() {
+        return restored.clone();
+    }
+    manifest
+}
