@@ -123,6 +123,7 @@ pub struct Client {
     /// Whether this is one of `Client::fallbacks`. Its address may be outdated, and belong to another cluster by now.
     is_fallback: bool,
     prints_warnings: bool,
+    asks_for_review: bool,
     consent: Consent,
 }
 
@@ -179,6 +180,7 @@ impl Client {
             member: None,
             is_fallback: false,
             prints_warnings: true,
+            asks_for_review: true,
             consent: Consent::default(),
         }
     }

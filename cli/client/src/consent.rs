@@ -29,6 +29,8 @@ pub struct Consent {
     given: Vec<HazardId>,
     #[arg(skip)]
     state: Arc<Mutex<ConsentState>>,
+    #[arg(skip)]
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// What happens to a hazard that is not accepted.
@@ -59,11 +61,20 @@ struct ConsentState {
 impl Consent {
     /// Returns a separate consent, for a change that the console has asked for.
     pub fn of(given: Vec<HazardId>, mode: ConsentMode) -> Consent {
-        Consent { given, state: Arc::new(Mutex::new(ConsentState { mode, ..ConsentState::default() })) }
+        let consent = Consent { given, ..Consent::default() };
+        consent.set_mode(mode);
+        consent
     }
 
     pub fn set_mode(&self, mode: ConsentMode) {
         lock(&self.state).mode = mode;
+    }
+
+    /// Sets the mode of a command that has `--dry-run`.
+    pub fn preview_if(&self, is_dry_run: bool) {
+        if is_dry_run {
+            self.set_mode(ConsentMode::DryRun);
+        }
     }
 
     /// Accepts every hazard of these kinds, for a flag such as `--yes`. A new kind must join no such list.
@@ -92,6 +103,8 @@ impl Consent {
     /// Fails unless all hazards are accepted. It must be called before the command changes anything. `place` says
     /// where the command acts, and is awaited only for a question.
     pub async fn obtain(&self, mut found: Vec<Hazard>, place: impl Future<Output = String>) -> CliResult {
+        // Concurrent requests must not ask at once.
+        let _turn = self.turn.lock().await;
         lock(&self.state).found.extend(found.iter().map(|hazard| hazard.id.clone()));
         found.retain(|hazard| !self.covers(hazard));
         if found.is_empty() {

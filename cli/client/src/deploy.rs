@@ -10,7 +10,6 @@ pub(crate) mod seed;
 pub mod send;
 
 use clap::Args;
-use copepod_base::task;
 use copepod_project::{
     compose::variables::report::VariableReport,
     identity::{ProjectClues, ProjectIdentity, ProjectUse, identify},
@@ -18,8 +17,8 @@ use copepod_project::{
 };
 
 use crate::{
-    connection::{Client, streams::terminal},
-    error::{CliError, CliResult, ErrorContext},
+    connection::Client,
+    error::{CliError, CliResult},
     manifests,
     output::plain,
 };
@@ -72,24 +71,8 @@ pub fn warn(plan: &DeployPlan) {
 }
 
 /// Prints what a deploy would take from this machine alone.
-pub fn warn_of_local_inputs(report: &VariableReport) {
-    report.local_inputs.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
-}
-
-/// Does the same, and fails if the user declines it on a terminal. A script is not asked, because it has no flag for
-/// its consent, and CI ordinarily passes variables in its shell.
-pub async fn confirm_local_inputs(client: &Client, report: &VariableReport) -> CliResult {
-    warn_of_local_inputs(report);
-    if report.local_inputs.is_empty() || !terminal::is_interactive() {
-        return Ok(());
-    }
-
-    let cluster = client.cluster().await.to_string();
-    let question = task::blocking("question", move || terminal::confirm(cluster, "deploy anyway?"));
-    if !question.await.context("failed to read the answer")?? {
-        return Err(CliError::new("nothing was changed"));
-    }
-    Ok(())
+pub fn print_local_inputs(report: &VariableReport) {
+    report.local_inputs.iter().for_each(|line| eprintln!("{}", plain(line)));
 }
 
 /// Returns the project of a command without `-f`: the one with this name, or else that of the working directory.

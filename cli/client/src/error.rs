@@ -66,6 +66,10 @@ impl CliError {
         self.cause == Some(FailureCause::Unavailable)
     }
 
+    pub fn is_hazard(&self) -> bool {
+        self.cause == Some(FailureCause::HazardNotAccepted)
+    }
+
     pub fn hint(mut self, hint: impl Into<String>) -> CliError {
         self.hint = Some(hint.into());
         self

@@ -207,6 +207,17 @@ pub struct ComposeSteps {
     pub orphans: Vec<Value>,
     /// Why the project must not be applied beside its orphans.
     pub conflicts: Vec<String>,
+    pub removed_files: Vec<RemovedFiles>,
+}
+
+/// Files that a service loses from a read-only copy, because this checkout is missing them.
+pub struct RemovedFiles {
+    pub service: String,
+    /// The source of the mount as it is written, and its path in the container.
+    pub source: String,
+    pub target: String,
+    /// Such as `a.png and 2 more`.
+    pub summary: String,
 }
 
 /// An image to build.
@@ -261,8 +272,6 @@ pub struct TrackedSeed {
     pub released: Option<TrackedFiles>,
     /// The node writes them when the new pods start. A template that has not changed since 0.4.0 does not ask for that.
     pub is_delivered: bool,
-    /// The running pods ask for it too, so a rollback to them reverts the files.
-    pub is_revertible: bool,
 }
 
 /// What applies do after a PVC was filled.

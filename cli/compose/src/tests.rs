@@ -75,7 +75,7 @@ fn converted_in(live: &[Value], text: &str) -> Value {
     ) {
         Err(errors) => json!({"errors": lines(&errors)}),
         Ok(project) => {
-            let ComposeSteps { builds, seeds, obsolete, orphans, conflicts, .. } = project.steps;
+            let ComposeSteps { builds, seeds, obsolete, orphans, conflicts, removed_files, .. } = project.steps;
             let labels = |all: &[Value]| {
                 all.iter()
                     .map(|it| format!("{}/{}", it["kind"], it["metadata"]["name"]).replace('"', ""))
@@ -87,6 +87,9 @@ fn converted_in(live: &[Value], text: &str) -> Value {
                 "builds": builds.iter().map(|it| format!("{} {}", it.image, it.arguments.join(" "))).collect::<Value>(),
                 "seeds": new_seeds.map(|it| json!([it.directory.to_str(), it.pod])).collect::<Value>(),
             });
+            for files in removed_files {
+                all["removed"][files.target] = files.summary.into();
+            }
             for ComposeObject { object, .. } in project.objects {
                 let key = format!("{}/{}", object["kind"], object["metadata"]["name"]).replace('"', "");
                 all[key] = object;

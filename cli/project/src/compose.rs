@@ -234,8 +234,8 @@ impl ProjectInput {
 
         let mut report = VariableReport::of_apply(judgement, &self.stored, read)?;
         if !self.stored.variables.is_empty() {
-            report.local_inputs = local_inputs::override_warnings(&self.implicit_overrides, &self.stored, machine);
-            report.local_inputs.extend(local_inputs::shell_warning(read, &self.stored, running, next));
+            local_inputs::check_overrides(&self.implicit_overrides, &self.stored, machine)?;
+            report.local_inputs.extend(local_inputs::shell_note(read, &self.stored, running, next));
         }
         Ok(report)
     }

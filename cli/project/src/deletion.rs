@@ -39,7 +39,7 @@ pub struct DeletionPlan {
     pub manifests: Vec<ObjectManifest>,
     /// The project whose releases are deleted with them.
     pub release: Option<ReleaseOrder>,
-    /// The plan holds only if the user confirms this project.
+    /// The plan is valid only if this is the user's project.
     pub guess: Option<GuessedProject>,
     pub notices: Vec<String>,
     pub warnings: Vec<String>,
@@ -181,7 +181,6 @@ impl<'a> DeletedProject<'a> {
     fn select(&self, manifests: Vec<ObjectManifest>, owners: &[&LiveOwner], plan: &mut DeletionPlan) -> Decided<()> {
         let shared = self.shared_objects(&manifests);
         let is_only_shared = shared.len() == manifests.len();
-        let is_only_cluster_scoped = manifests.iter().all(|manifest| manifest.namespace.is_empty());
 
         let mut deletes_any = false;
         let mut has_foreign = false;
@@ -202,16 +201,12 @@ impl<'a> DeletedProject<'a> {
                 }
                 plan.warnings.push(format!("{label} is also in the project {other}"));
             }
-            if manifest.kind.resource() == NAMESPACES {
-                let others = self.other_residents(&manifest.name)?;
-                let is_protected =
-                    |it: &&ObjectOwner| !is_only_cluster_scoped || !matches!(it, ObjectOwner::Files { .. });
-                if let Some(other) = others.iter().find(is_protected) {
-                    plan.warnings.push(kept_warning(&manifest, &format!("contains objects of {other}")));
-                    has_foreign = true;
-                    continue;
-                }
-                plan.warnings.extend(others.first().map(|other| format!("{label} contains objects of {other}")));
+            if manifest.kind.resource() == NAMESPACES
+                && let Some(other) = self.other_residents(&manifest.name)?.first()
+            {
+                plan.warnings.push(kept_warning(&manifest, &format!("contains objects of {other}")));
+                has_foreign = true;
+                continue;
             }
 
             if *owner == LiveOwner::Hidden {

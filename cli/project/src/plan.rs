@@ -14,6 +14,7 @@ use std::{
 
 use copepod_api::{
     Resource,
+    hazards::{Hazard, HazardKind},
     json::text_at,
     projects::ApplySetName,
     pulled_images::TagRefresh,
@@ -22,7 +23,7 @@ use copepod_api::{
     request::TxnPurpose,
     transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
 };
-use copepod_compose::{ComposeBuild, ComposeSteps};
+use copepod_compose::{ComposeBuild, ComposeSteps, RemovedFiles};
 use serde_json::{Value, json};
 
 pub use self::conversion::{ComposeConversion, convert_offline};
@@ -73,6 +74,8 @@ pub struct DeployPlan {
     pub steps: ComposeSteps,
     pub notices: Vec<String>,
     pub warnings: Vec<String>,
+    /// The hazards that a server cannot see.
+    pub hazards: Vec<Hazard>,
     pub variables: VariableReport,
     pub images: ImageDigests,
     /// The live objects that are known to contain no value of a variable, by kind and name.
@@ -298,10 +301,18 @@ fn plan_compose(
         pushes::use_builds(&intent.built_pins, &mut seed.pod);
     }
 
+    plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
     plan.steps = steps;
     plan.variables = variables;
     plan.images = images;
     Ok(order)
+}
+
+fn removal_hazard(namespace: &str, files: &RemovedFiles) -> Hazard {
+    let RemovedFiles { service, source, target, summary } = files;
+    let effect = format!("remove from the service {service} the files that {source} is missing: {summary}");
+    Hazard::new(HazardKind::LosesWrites, format!("{namespace}/{service}{target}"), effect)
+        .with_fix("to keep the files, apply from a checkout that has them")
 }
 
 /// Refuses an empty input, and removes what `get` prints but an apply must not send.

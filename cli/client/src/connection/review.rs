@@ -13,7 +13,7 @@ use http::{Method, Request};
 
 use super::Client;
 use crate::{
-    consent::Consent,
+    consent::{Consent, ConsentMode},
     error::{CliResult, ErrorContext},
 };
 
@@ -27,6 +27,17 @@ impl Client {
         Client { consent: consent.clone(), ..self.clone() }
     }
 
+    /// Returns a client for dry runs only. It collects their hazards in a consent of its own, so that a command can
+    /// show its plan first, and ask about all hazards at once.
+    pub fn previewing(&self) -> Client {
+        self.with_consent(&Consent::of(Vec::new(), ConsentMode::Plan))
+    }
+
+    /// Returns a client for a command's own temporary objects, whose requests to the Kubernetes API are not reviewed.
+    pub fn without_review(&self) -> Client {
+        Client { asks_for_review: false, ..self.clone() }
+    }
+
     /// Fails unless these hazards in the client's cluster are accepted.
     pub fn obtain_consent(&self, found: Vec<Hazard>) -> BoxFuture<'_, CliResult> {
         // The future is boxed, because the lookup of the cluster's name is itself a request.
@@ -38,6 +49,10 @@ impl Client {
         request: Request<Bytes>,
         send: impl Fn(Request<Bytes>) -> F,
     ) -> CliResult<StatusResult<T>> {
+        if !self.asks_for_review {
+            return send(request).await;
+        }
+
         let mut acceptance = Acceptance::default();
         loop {
             let answer = send(with_acceptance(request.clone(), &acceptance)?).await?;

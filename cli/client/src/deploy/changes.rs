@@ -38,10 +38,7 @@ pub struct ProjectChange {
 #[derive(Clone, Copy, PartialEq)]
 pub enum ChangeMode {
     DryRun,
-    /// The change comes from a browser, so a question on this process's terminal would not reach its author.
-    Unattended,
-    /// The change comes from the command line, and may ask.
-    Attended,
+    Commit,
 }
 
 /// What a change has started. Nobody has waited for its release yet.
@@ -63,7 +60,7 @@ impl ProjectChange {
     /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
     pub async fn carry_out(self, client: &Client) -> CliResult<Value> {
         let ProjectChange { namespace, project, dry_run, compose, variables } = self;
-        let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Unattended };
+        let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
         let outcome = match (compose, variables) {
             (Some(text), None) => {
                 let plan = gather::decide(client, |facts| plan_pasted(&namespace, &project, &text, facts)).await?;
@@ -113,9 +110,6 @@ async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResul
 
     let transactions = Transactions::of(client, &plan).await?;
     let transactions = transactions.ok_or_else(|| CliError::new("this server does not support transactions"))?;
-    if mode == ChangeMode::Attended {
-        transactions.confirm_remounts().await?;
-    }
     let mut response = transactions.send_whole(mode == ChangeMode::DryRun).await?;
     secret_fields::hide_in_results(&mut response.results, &plan);
 

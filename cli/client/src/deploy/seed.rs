@@ -52,7 +52,7 @@ pub struct SeedPlan<'a> {
 }
 
 impl<'a> SeedPlan<'a> {
-    /// Reads the local files, and changes nothing.
+    /// Reads the local files, and obtains consent to their hazards. It changes nothing.
     pub async fn of(client: &'a Client, manifests: &'a [ObjectManifest], seeds: &'a [ComposeSeed]) -> CliResult<Self> {
         let mut plan = SeedPlan {
             transfers: Vec::new(),
@@ -83,6 +83,10 @@ impl<'a> SeedPlan<'a> {
             return Err(CliError::new("only a Copepod cluster can receive local files for a PVC")
                 .hint("nothing was changed; use a named volume without a seed, and fill it with `copepod cp`"));
         }
+
+        let first_copies = plan.transfers.iter().map(|(_, transfer)| transfer).filter(|it| it.seed.is_new);
+        let databases = first_copies.filter_map(|it| hazards::open_database(&it.tree.entries, &it.subject()));
+        client.obtain_consent(Vec::from_iter(databases)).await?;
         Ok(plan)
     }
 
@@ -107,6 +111,8 @@ impl<'a> SeedPlan<'a> {
     /// Sends the files. After a failure, a new PVC remains only if its copy has begun, and the next apply continues that.
     pub async fn send(&mut self, client: &Client, manifests: &'a [ObjectManifest], timeout: Duration) -> CliResult {
         let Some(&(first, _)) = self.transfers.first() else { return Ok(()) };
+        // The caller has had the manifests reviewed, and everything else here is temporary.
+        let client = &client.without_review();
         let mut pod = ReceiverPod::new(client, &first.namespace, timeout);
 
         let mut sent = self.create_claims(client, manifests, &first.namespace).await;
@@ -140,7 +146,7 @@ impl<'a> SeedPlan<'a> {
     }
 
     async fn send_all(&mut self, client: &Client, pod: &mut ReceiverPod<'_>) -> CliResult {
-        self.check_all(pod).await?;
+        self.check_all(client, pod).await?;
 
         // The versions come first, because a retry does not look at the files that a record calls sent.
         for (claim, transfer) in &self.transfers {
@@ -160,13 +166,19 @@ impl<'a> SeedPlan<'a> {
     }
 
     /// Compares the tracked files that the release changes with all volumes, before anything is sent.
-    async fn check_all(&mut self, pod: &mut ReceiverPod<'_>) -> CliResult {
+    async fn check_all(&mut self, client: &Client, pod: &mut ReceiverPod<'_>) -> CliResult {
+        let mut overwrites = Vec::new();
         for (claim, transfer) in self.transfers.iter_mut().filter(|(_, transfer)| transfer.needs_check()) {
             let doing = format!("comparing {} with the PVC {}", transfer.seed.directory.display(), claim.name);
             with_progress(|| doing.clone(), pod.start(transfer.seed)).await.map_err(|error| failure(&doing, error))?;
-            with_progress(|| doing.clone(), transfer.check(pod, self.is_forced)).await?;
+            overwrites.extend(with_progress(|| doing.clone(), transfer.check(pod)).await?);
         }
-        Ok(())
+
+        for overwrite in overwrites.iter().filter(|_| self.is_forced) {
+            eprintln!("with --force, this will {}", overwrite.effect);
+            client.consent().specify(overwrite.id.clone());
+        }
+        client.obtain_consent(overwrites).await
     }
 
     /// Creates the PVCs that get files, and those that the receiving pods mount beside them.

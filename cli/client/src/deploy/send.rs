@@ -2,32 +2,25 @@
 
 pub mod forecast;
 pub mod one_by_one;
-pub mod volumes;
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    ops::Range,
-};
+use std::{cell::RefCell, collections::BTreeSet, ops::Range};
 
 use copepod_api::{
     Kind, Status, StatusResult,
-    compose::pod_template,
-    json::{at, list_at},
     pulled_images::TagRefresh,
-    releases::{NOT_RECORDED, RELEASE_CONFLICT, ReleaseOrder},
+    releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASE_OF, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, split_refusals},
     transactions::{AppliedChange, ApplyRequest, ApplyResponse, ApplyResult, ObjectPlace, ServerLimits},
 };
-use copepod_base::task;
 use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
 use serde_json::Value;
 
-use self::{one_by_one::needs, volumes::DeletedVolumes};
+use self::one_by_one::needs;
+use super::releases;
 use crate::{
     cluster::targets::{self, label_at},
-    connection::{Client, ObjectResult, rest_mapper::RestMapper, streams::terminal, transactions::encode},
-    error::{CliError, CliResult, ErrorContext, FailureCause, combine_errors, refused},
+    connection::{Client, ObjectResult, rest_mapper::RestMapper, transactions::encode},
+    error::{CliError, CliResult, FailureCause, combine_errors, refused},
     manifests::refusal_of,
     output::{field_lines, plain, with_progress},
 };
@@ -49,7 +42,6 @@ pub struct Transactions<'a> {
     requires_release: bool,
     /// The warning about what was given up. It is printed once the server has accepted the manifests.
     loss: RefCell<Option<String>>,
-    has_confirmed_remounts: Cell<bool>,
 }
 
 /// What an apply has begun.
@@ -83,7 +75,6 @@ impl<'a> Transactions<'a> {
             release: plan.request.release.clone().into(),
             requires_release: plan.images.refresh == TagRefresh::All,
             loss: RefCell::default(),
-            has_confirmed_remounts: Cell::default(),
         }))
     }
 
@@ -101,29 +92,6 @@ impl<'a> Transactions<'a> {
         Transactions { created: manifests.iter().map(|manifest| manifest.place()).collect(), ..self }
     }
 
-    /// On a terminal, asks before a mount is taken from the PVC that has its data. A script has no flag for its
-    /// consent, and gets a warning with the results.
-    pub async fn confirm_remounts(&self) -> CliResult {
-        if !terminal::is_interactive() {
-            return Ok(());
-        }
-
-        let Some(checked) = self.check().await? else { return Ok(()) };
-        let remounts: Vec<&String> = checked.results.iter().flat_map(|result| &result.remounts).collect();
-        if remounts.is_empty() {
-            return Ok(());
-        }
-
-        remounts.iter().for_each(|remount| eprintln!("warning: {}", plain(remount)));
-        let cluster = self.client.cluster().await.to_string();
-        let question = task::blocking("question", move || terminal::confirm(cluster, "continue without that data?"));
-        if !question.await.context("failed to read the answer")?? {
-            return Err(CliError::new("nothing was changed"));
-        }
-        self.has_confirmed_remounts.set(true);
-        Ok(())
-    }
-
     /// Sends all manifests as one transaction, and returns the answer.
     pub async fn send_whole(&self, dry_run: bool) -> CliResult<ApplyResponse> {
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
@@ -135,7 +103,6 @@ impl<'a> Transactions<'a> {
 
     /// Returns `None`, with nothing changed, if some kind takes no part in transactions.
     pub async fn apply(&self) -> CliResult<Option<AppliedManifests>> {
-        self.deleted_volumes().await.warn();
         let whole = 0..self.manifests.len();
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &whole, false).await? {
@@ -154,7 +121,11 @@ impl<'a> Transactions<'a> {
             parts.len()
         );
         for part in parts {
-            match self.send(&all[part.clone()], &part, false).await? {
+            let answer = self.send(&all[part.clone()], &part, false).await;
+            if answer.is_err() && part.start > 0 {
+                eprintln!("warning: the objects listed above were applied; this error is about the rest");
+            }
+            match answer? {
                 Ok(answer) => drop(self.print(&answer.results, false).await),
                 Err(status) => combine_errors(mistakes(&status, &all[part.clone()]), part.start)?,
             }
@@ -165,22 +136,10 @@ impl<'a> Transactions<'a> {
     pub async fn dry_run(&self) -> CliResult<bool> {
         let Some(checked) = self.check().await? else { return Ok(false) };
         self.print(&checked.results, true).await;
-        self.deleted_volumes().await.print();
         Ok(true)
     }
 
-    /// Sends only the manifests that can lead to the deletion of files, so that it takes one request at any size.
-    pub async fn deleted_volumes(&self) -> DeletedVolumes {
-        let sent: Vec<&ObjectManifest> = self.manifests.iter().filter(|it| can_delete_files(it)).collect();
-        if sent.is_empty() && !self.prunes() {
-            return DeletedVolumes::none();
-        }
-        let n_all = self.manifests.len();
-        let is_likely = self.prunes() || sent.iter().any(|it| has_delete_policy(&it.value()));
-        DeletedVolumes::of(self.client, &self.part_request(&sent, &(n_all..n_all), false), is_likely).await
-    }
-
-    /// Has the server try everything, in as few transactions as it takes. `None` as `apply` returns false.
+    /// Has the server try and review everything, in as few transactions as it takes. `None` as `apply` returns false.
     pub async fn check(&self) -> CliResult<Option<CheckedParts>> {
         let n_all = self.manifests.len();
         let mut checked = CheckedParts { parts: Vec::new(), results: Vec::new() };
@@ -226,7 +185,7 @@ impl<'a> Transactions<'a> {
     }
 
     /// Sends a transaction. If the server cannot record all of its release, a warning says what will not work. That is
-    /// no error, because the manifests themselves can be applied.
+    /// an error only if the apply depends on its release, or the project's next rollback would skip it.
     async fn send(
         &self,
         sent: &[&ObjectManifest],
@@ -234,14 +193,10 @@ impl<'a> Transactions<'a> {
         dry_run: bool,
     ) -> CliResult<StatusResult<ApplyResponse>> {
         loop {
-            let mut answer = self.send_once(sent, part, dry_run).await?;
-            if let Some(answer) = answer.as_mut().ok().filter(|_| self.has_confirmed_remounts.get()) {
-                answer.results.iter_mut().for_each(|result| result.remounts.clear());
-            }
+            let answer = self.send_once(sent, part, dry_run).await?;
             let refusal = answer.as_ref().err().filter(|it| [TXN_TOO_LARGE, NOT_RECORDED].contains(&it.reason()));
 
-            let mut release = self.release.borrow_mut();
-            let (Some(refusal), Some(order)) = (refusal, release.as_mut()) else {
+            let Some((refusal, order)) = refusal.and_then(|refusal| Some((refusal, self.release.take()?))) else {
                 // The dry run of one part does not show that the other parts are accepted.
                 if answer.is_ok() && (!dry_run || part.len() == self.manifests.len()) {
                     self.warn_of_loss();
@@ -256,7 +211,7 @@ impl<'a> Transactions<'a> {
                      next apply: {why}; move large \
                      files into an image"
                 ));
-                order.source = Value::Null;
+                self.release.replace(Some(ReleaseOrder { source: Value::Null, ..order }));
             } else if self.requires_release {
                 return Err(CliError::new(format!("--pull needs a release, which cannot be recorded: {why}")));
             } else if !dry_run && !order.built.is_empty() {
@@ -264,13 +219,28 @@ impl<'a> Transactions<'a> {
                 return Err(CliError::new(format!("the release of the built images cannot be recorded: {why}"))
                     .hint("run the command again"));
             } else {
+                self.check_first_release(&order, why).await?;
                 *self.loss.borrow_mut() = Some(format!(
                     "this is applied without a release, so it cannot be rolled back, pins no images from registries, and \
                      may leave pods with old configuration: {why}"
                 ));
-                *release = None;
             }
         }
+    }
+
+    /// Fails if the project has releases. Single files are exempt, because a stuck migration may need them.
+    async fn check_first_release(&self, order: &ReleaseOrder, why: &str) -> CliResult {
+        let history = releases::history(self.client, &order.namespace, &order.project).await?.unwrap_or_default();
+        if order.partial || history.all().is_empty() {
+            return Ok(());
+        }
+
+        let project = history.shown_name();
+        Err(CliError::new(format!("a rollback of {project} would skip this apply, which cannot be a release: {why}"))
+            .hint(format!(
+                "nothing was changed; to continue without releases, run `copepod delete releases -l {RELEASE_OF}={} -n {}`",
+                order.project, order.namespace
+            )))
     }
 
     fn warn_of_loss(&self) {
@@ -373,26 +343,6 @@ impl<'a> Transactions<'a> {
     }
 }
 
-/// Returns whether applying a manifest can lead to the deletion of a volume's files.
-fn can_delete_files(manifest: &ObjectManifest) -> bool {
-    if ["StatefulSet", "PersistentVolume"].contains(&&*manifest.kind.name) {
-        return true;
-    }
-
-    let object = manifest.value();
-    let mut volumes = [&object, pod_template(&object)].into_iter().flat_map(|pod| list_at(pod, "spec.volumes"));
-    volumes.any(|volume| volume.get("ephemeral").is_some())
-}
-
-fn has_delete_policy(object: &Value) -> bool {
-    let policies = [
-        "spec.persistentVolumeReclaimPolicy",
-        "spec.persistentVolumeClaimRetentionPolicy.whenDeleted",
-        "spec.persistentVolumeClaimRetentionPolicy.whenScaled",
-    ];
-    policies.into_iter().any(|path| at(object, path) == "Delete")
-}
-
 /// What a dry run would change, for people.
 pub fn result_lines(results: &[ApplyResult], kinds: &[&'static Kind]) -> Vec<String> {
     let lines = |result: &ApplyResult| {
@@ -421,7 +371,7 @@ pub fn kinds_of(manifests: &[ObjectManifest]) -> Vec<&'static Kind> {
 pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
-        for warning in result.warnings.iter().chain(&result.remounts).filter(|warning| seen.insert(*warning)) {
+        for warning in result.warnings.iter().filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
         }
 

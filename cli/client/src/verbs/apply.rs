@@ -17,6 +17,7 @@ use copepod_api::{
     json::{at, find_number},
     pulled_images::TagRefresh,
     rollouts::AUTO_ROLLBACK,
+    transactions::{ApplyRequest, ObjectPlace, TxnAction, TxnObject},
 };
 use copepod_base::lock;
 use copepod_project::{
@@ -24,6 +25,7 @@ use copepod_project::{
     manifest::ObjectManifest,
     plan::{self, DeployIntent, DeployPlan, deletion_advice},
 };
+use serde_json::json;
 
 use crate::{
     connection::Client,
@@ -79,29 +81,31 @@ pub struct Apply {
 pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
     apply.sources.default_to_compose_file()?;
     let client = &client.keeping_connections();
+    client.consent().preview_if(apply.dry_run);
     let scope = namespace.unwrap_or(client.namespace());
     let checkout = manifests::read(&apply.sources, client, namespace).await?;
     let mut intent = apply.options.intent(scope);
     if !apply.dry_run && std::io::stderr().is_terminal() {
         eprintln!("applying to the cluster {}", client.cluster().await);
     }
-    if apply.create_namespace {
-        super::create::ensure_namespace(client, scope).await?;
-    }
     if apply.pull {
         intent.refresh = TagRefresh::All;
+    }
+    intent.builds = apply.build;
+    if apply.create_namespace {
+        super::create::ensure_namespace(client, scope, review_first_apply(client, &intent, &checkout)).await?;
     }
     if !apply.build {
         return send_and_wait(&apply, &intent, &checkout, client, print_on_interrupt).await;
     }
 
-    intent.builds = true;
     let hint =
         Mutex::new(Some("nothing was applied; run the command again, which reuses what was uploaded".to_owned()));
     let work = async {
         let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
-        deploy::confirm_local_inputs(client, &variables).await?;
+        deploy::print_local_inputs(&variables);
 
+        // The review needs the built images. Their push moves no tag, so it changes nothing that runs.
         intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
         builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         *lock(&hint) = None;
@@ -110,6 +114,32 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     // A push handles signals, which from then on end nothing by themselves.
     let outcome = stop_on_signal().run_until_cancelled(work).await;
     outcome.unwrap_or_else(|| Err(CliError { hint: lock(&hint).take(), ..CliError::new("interrupted") }))
+}
+
+/// Obtains consent for an apply whose namespace is yet to be created. The apply itself reports any other problem.
+async fn review_first_apply(client: &Client, intent: &DeployIntent, checkout: &ProjectCheckout) -> CliResult {
+    let Ok(plan) = gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await else { return Ok(()) };
+    seed::SeedPlan::of(client, &plan.manifests, &plan.steps.seeds).await?;
+    if client.limits().await?.is_none() {
+        return Ok(());
+    }
+
+    let name = intent.namespace.clone();
+    let namespace = TxnObject {
+        action: TxnAction::Create(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})),
+        place: ObjectPlace { plural: "namespaces".to_owned(), name, ..ObjectPlace::default() },
+        version: "v1".to_owned(),
+    };
+    let mut objects: Vec<_> = plan.manifests.iter().map(ObjectManifest::to_apply).collect();
+    if objects.iter().all(|object| object.place != namespace.place) {
+        objects.insert(0, namespace);
+    }
+
+    // A server may close the connection under a transaction that is too large.
+    match client.transact(&ApplyRequest { objects, force: intent.force, dry_run: true, ..Default::default() }).await {
+        Err(error) if error.is_hazard() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Applies the manifests. Before any wait, it calls `on_wait` with the notice for a user who interrupts the wait.
@@ -135,11 +165,9 @@ async fn send_and_wait(
             deploy::warn(&plan);
             plan.images.build_warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
 
-            // With --build, the user was asked before the push.
-            if apply.dry_run {
-                deploy::warn_of_local_inputs(&plan.variables);
-            } else if !apply.build {
-                deploy::confirm_local_inputs(client, &plan.variables).await?;
+            // With --build, they were printed before the build.
+            if !apply.build {
+                deploy::print_local_inputs(&plan.variables);
             }
         }
         let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
@@ -209,14 +237,13 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
             "warning: this is not a Copepod cluster, so it rolls nothing back automatically; use `copepod rollout`"
         );
     }
+    client.obtain_consent(plan.hazards.clone()).await?;
     let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
     files.is_forced = apply.options.force;
     if apply.dry_run {
         files.print();
     } else {
-        if let Some(transactions) = &transactions {
-            transactions.confirm_remounts().await?;
-        }
+        // Whatever is written ahead of the transaction waits for its review.
         let mut is_release = true;
         if files.has_changes() || !intent.built_pins.is_empty() {
             let checked = match &transactions {
@@ -225,6 +252,7 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
             };
             if checked.is_none() {
                 check_without_transactions(apply)?;
+                one_by_one::review(client, manifests, apply.options.force).await?;
             }
             is_release = checked.is_some() && transactions.as_ref().is_some_and(Transactions::has_release);
         }

@@ -215,12 +215,18 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
     Ok(())
 }
 
-/// Creates a namespace unless it exists. A user who may only read it needs no further permission.
-pub(super) async fn ensure_namespace(client: &Client, name: &str) -> CliResult {
+/// Creates a namespace unless it exists. A user who may only read it needs no further permission. `review` is
+/// awaited only before a creation.
+pub(super) async fn ensure_namespace(
+    client: &Client,
+    name: &str,
+    review: impl Future<Output = CliResult>,
+) -> CliResult {
     let namespaces = client.api::<Namespace>(None);
     if namespaces.get(name).await?.is_ok() {
         return Ok(());
     }
+    review.await?;
 
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
     match namespaces.create(&namespace, false).await? {

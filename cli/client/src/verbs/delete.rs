@@ -8,8 +8,10 @@ mod requests;
 use clap::Args;
 use copepod_api::{
     Kind,
+    hazards::{Hazard, HazardKind},
     json::{has, list_at},
     releases::{RELEASES, ReleaseOrder},
+    resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     stops::STOP_ORDER_FINALIZER,
 };
 use kube_core::params::ListParams;
@@ -19,16 +21,13 @@ use super::owned_pods::{self, OwnedPods};
 use crate::{
     cluster::targets::{self, label},
     connection::{Api, Client, rest_mapper::RestMapper},
-    deploy::{releases, send::volumes::DeletedVolumes},
+    deploy::releases,
     error::{CliError, CliResult, unless_forbidden},
     flags::seconds,
     follow::{Wait, Watched},
     manifests::sources::ManifestSources,
-    output::with_progress,
+    output::{plain, with_progress},
 };
-
-/// Objects of one forecast, which has the limits of a transaction.
-const FORECAST_OBJECTS_MAX: usize = 5_000;
 
 #[derive(Args)]
 #[command(
@@ -57,7 +56,7 @@ pub struct Delete {
     /// Time to allow containers to exit gracefully [default: the pod's terminationGracePeriodSeconds]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     grace_period: Option<u32>,
-    /// Print the objects and volumes that would be deleted, without deleting them
+    /// Print the objects that would be deleted, without deleting them
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = crate::flags::is_dry_run())]
     dry_run: bool,
@@ -69,9 +68,15 @@ struct Target {
     name: String,
     /// It is a Release that is deleted with its project.
     is_record: bool,
+    /// The command line has its name.
+    is_operand: bool,
 }
 
 impl Target {
+    fn new(kind: &'static Kind, namespace: String, name: String) -> Target {
+        Target { kind, namespace, name, is_record: false, is_operand: false }
+    }
+
     fn api<'a>(&self, client: &'a Client) -> Api<'a> {
         client.api_of(self.kind, &*self.namespace)
     }
@@ -84,10 +89,8 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
         eprintln!("nothing to delete");
         return Ok(());
     }
-    for targets in targets.chunks(FORECAST_OBJECTS_MAX) {
-        let volumes = DeletedVolumes::of_objects(client, &targets.iter().map(deletion).collect::<Vec<_>>()).await;
-        if delete.dry_run { volumes.print() } else { volumes.warn() }
-    }
+    client.consent().preview_if(delete.dry_run);
+    let losses = specify_volumes(client, &targets).await?;
 
     let nodes = targets.iter().filter(|target| target.kind.group.is_empty() && &*target.kind.plural == "nodes");
     let nodes: Vec<&str> = nodes.map(|node| &*node.name).collect();
@@ -104,6 +107,12 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     }
 
     requests::send(client, &delete, &targets).await?;
+    for loss in &losses {
+        eprintln!("this {} {}", if delete.dry_run { "would" } else { "will" }, plain(&loss.effect));
+    }
+    if !losses.is_empty() {
+        eprintln!("nodes keep the files of local volumes for a day if they have room; see `copepod volume list`");
+    }
     if waits {
         for target in targets.iter().filter(|target| !target.is_record) {
             let waiting = wait_until_gone(client, target);
@@ -114,6 +123,17 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
         }
     }
     Ok(())
+}
+
+/// Accepts the loss of the files of each PVC and PV that is an operand, and returns those losses. Only the server knows
+/// whether the files are deleted, and to which PVC a PV belongs.
+async fn specify_volumes(client: &Client, targets: &[Target]) -> CliResult<Vec<Hazard>> {
+    let is_volume = |it: &&Target| [PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(&it.kind.resource());
+    let mut losses = requests::hazards(client, targets.iter().filter(|it| it.is_operand).filter(is_volume)).await?;
+    losses.retain(|hazard| hazard.id.is_of(HazardKind::DeletesData));
+
+    losses.iter().for_each(|loss| client.consent().specify(loss.id.clone()));
+    Ok(losses)
 }
 
 /// Returns the pods of the targets, if the user may see them.
@@ -140,7 +160,7 @@ async fn releases_of(client: &Client, project: &ReleaseOrder) -> CliResult<Vec<T
 
     let kind = RestMapper::new(client).kind_for(&RELEASES.to_string()).await?;
     let names = history.all().iter().rev().map(|release| release.metadata.name.clone());
-    Ok(names.map(|name| Target { kind, namespace: project.namespace.clone(), name, is_record: true }).collect())
+    Ok(names.map(|name| Target { is_record: true, ..Target::new(kind, project.namespace.clone(), name) }).collect())
 }
 
 /// With the project whose files `-f` names, if it has releases.
@@ -157,12 +177,7 @@ async fn targets(
         let (manifests, release) = own_objects::read(delete, client, namespace).await?;
         project = release;
         let manifests = manifests.into_iter().rev();
-        targets.extend(manifests.map(|it| Target {
-            kind: it.kind,
-            namespace: it.namespace,
-            name: it.name,
-            is_record: false,
-        }));
+        targets.extend(manifests.map(|it| Target::new(it.kind, it.namespace, it.name)));
     }
     if delete.what.is_empty() {
         if targets.is_empty() {
@@ -178,12 +193,12 @@ async fn targets(
     for (kind, name) in named {
         targets::check_deletion_scope(kind, name.is_some(), namespace)?;
         match name {
-            Some(name) => targets.push(Target { kind, namespace: scope.to_owned(), name, is_record: false }),
+            Some(name) => targets.push(Target { is_operand: true, ..Target::new(kind, scope.to_owned(), name) }),
             None if delete.all || delete.labels.is_some() => {
                 let selector = ListParams { label_selector: delete.labels.clone(), ..ListParams::default() };
                 for item in client.api_of(kind, scope).list(selector).await? {
                     let text = |field: &str| item["metadata"][field].as_str().unwrap_or_default().to_owned();
-                    targets.push(Target { kind, namespace: text("namespace"), name: text("name"), is_record: false });
+                    targets.push(Target::new(kind, text("namespace"), text("name")));
                 }
             }
             None => {

@@ -17,7 +17,7 @@ use copepod_api::{
 use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
-use super::{object_changes::SelectedObject, patch::deleted_volumes};
+use super::object_changes::SelectedObject;
 use crate::{
     cluster::targets,
     connection::Client,
@@ -79,7 +79,7 @@ async fn edit(
         };
 
         // An editor such as `sed -i` may change the file every time, so the same error also ends the loop.
-        if !std::io::stdin().is_terminal() || refused.as_ref() == Some(&error.message) {
+        if error.is_hazard() || !std::io::stdin().is_terminal() || refused.as_ref() == Some(&error.message) {
             return Err(error);
         }
         let note = format!("Correct this error, or close the file to give up: {}", error.message.replace('\n', " "));
@@ -98,8 +98,6 @@ async fn store(client: &Client, object: &SelectedObject, text: &str) -> CliResul
         return Err(CliError::new("the status is reported by the cluster, and cannot be edited"));
     }
 
-    let place = targets::place(object.kind, object.namespace(), object.name());
-    deleted_volumes(client, object.kind, place, &object.read_again(client).await?, &preview).await.warn();
     Ok(object.patch(client, false, &make).await?.1)
 }
 

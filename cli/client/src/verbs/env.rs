@@ -152,7 +152,8 @@ async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &V
     let sets_any = edit.entries().any(|(_, value)| value.is_some());
     let usage = if sets_any { ProjectUse::SetVariables } else { ProjectUse::Existing };
     let project = deploy::project(client, namespace, args.project.project_name.as_deref(), usage).await?;
-    let mode = if args.dry_run { ChangeMode::DryRun } else { ChangeMode::Attended };
+    let mode = if args.dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
+    client.consent().preview_if(args.dry_run);
     let attempt = async || {
         if !args.dry_run && !args.no_wait {
             turns::await_previous(client, namespace, &project, args.timeout).await?;

@@ -58,6 +58,7 @@ pub async fn run(line: &KubectlLine, server_directory: Option<fn() -> PathBuf>) 
     }
 
     check_deletion(line)?;
+    check_no_acceptance(line)?;
 
     let KubectlAccess { kubeconfigs, arguments } = invocation(line, server_directory).await?;
     let mut tried = paths_in(TRIED_VARIABLE);
@@ -91,6 +92,16 @@ fn check_deletion(line: &KubectlLine) -> CliResult {
         for kind in types.split(',').filter_map(built_in_named) {
             targets::check_deletion_scope(kind, is_named, line.value("namespace"))?;
         }
+    }
+    Ok(())
+}
+
+/// kubectl's requests are not reviewed, so the user must not believe that only the listed hazards are accepted.
+fn check_no_acceptance(line: &KubectlLine) -> CliResult {
+    let mut words = line.words.iter().take_while(|word| *word != "--");
+    if !line.is_plugin && words.any(|word| word.split('=').next() == Some("--accept")) {
+        return Err(CliError::new(format!("kubectl runs this form of `{}`, and checks no hazards", line.verb))
+            .hint("nothing was changed; remove --accept"));
     }
     Ok(())
 }
@@ -137,7 +148,7 @@ fn difference(line: &KubectlLine) -> Option<&'static str> {
 
     match line.verb.as_str() {
         "apply" => Some("it is not one transaction and records no release"),
-        "delete" => Some("there are no checks of projects and no warnings about volumes"),
+        "delete" => Some("there are no checks of projects or of data that it deletes"),
         _ => None,
     }
 }
@@ -214,6 +225,14 @@ mod tests {
         ] {
             let line = KubectlLine::parse(&words(&format!("-n shop delete {objects} --now"))).unwrap();
             assert_eq!(check_deletion(&line).is_ok(), is_allowed, "{objects}");
+        }
+    }
+
+    #[test]
+    fn only_the_command_of_a_container_may_have_accept() {
+        for (rest, is_allowed) in [("--accept a:b", false), ("--accept=a:b", false), ("-- app --accept a", true)] {
+            let line = KubectlLine::parse(&words(&format!("run p --image=i {rest}"))).unwrap();
+            assert_eq!(check_no_acceptance(&line).is_ok(), is_allowed, "{rest}");
         }
     }
 

@@ -78,6 +78,16 @@ impl ObjectChangeFlags {
         let suffix = if self.dry_run { " (dry run)" } else { "" };
         let mut n_failed = 0_usize;
 
+        client.consent().preview_if(self.dry_run);
+        if objects.len() > 1 && !self.dry_run {
+            // All are reviewed before the first is changed. Any other failure is reported below.
+            let preview = client.without_warnings().previewing();
+            for object in objects {
+                drop(object.patch(&preview, true, make).await);
+            }
+            client.obtain_consent(preview.consent().unaccepted()).await?;
+        }
+
         for object in objects {
             match object.patch(client, self.dry_run, make).await {
                 Ok((_, outcome)) => println!("{} {outcome}{suffix}", object.label()),

@@ -2,17 +2,13 @@
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use copepod_api::{
-    Kind,
-    decode::{self, DecodeLimits},
-};
+use copepod_api::decode::{self, DecodeLimits};
 use http::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{
     cluster::targets::{self, label},
     connection::Client,
-    deploy::send::volumes::{DATA_HOLDERS, DeletedVolumes},
     error::{CliError, CliResult},
     flags,
     output::formats::OutputFormat,
@@ -69,19 +65,11 @@ pub async fn run(args: PatchArgs, client: &Client, namespace: Option<&str>) -> C
     let (kind, name) = targets::one(client, namespace.unwrap_or(client.namespace()), &args.what).await?;
     let namespace = if kind.is_namespaced() { namespace.unwrap_or(client.namespace()) } else { "" };
     let api = client.api_of(kind, namespace);
-    let path = format!("{}?{QUERY}", api.path(&name));
-    let content_type = args.format.content_type();
+    let path = format!("{}?{QUERY}{}", api.path(&name), if args.dry_run { "&dryRun=All" } else { "" });
+    client.consent().preview_if(args.dry_run);
 
     let before = api.get(&name).await??;
-    let preview = client.send(Method::PATCH, &format!("{path}&dryRun=All"), content_type, body.clone()).await??;
-    let volumes = deleted_volumes(client, kind, targets::place(kind, namespace, &name), &before, &preview).await;
-    let after = if args.dry_run {
-        volumes.print();
-        preview
-    } else {
-        volumes.warn();
-        client.send(Method::PATCH, &path, content_type, body).await??
-    };
+    let after = client.send(Method::PATCH, &path, args.format.content_type(), body).await??;
     match args.output {
         Some(format) => print!("{}", format.render(&after, true)),
         None => println!("{} {}", label(kind, &name), outcome(&before, &after, args.dry_run)),
@@ -104,28 +92,6 @@ fn outcome(before: &Value, after: &Value, is_dry_run: bool) -> &'static str {
         (false, true) => "patched (no change)",
         (false, false) => "patched",
     }
-}
-
-/// `place` names the object in a transaction.
-pub(super) async fn deleted_volumes(
-    client: &Client,
-    kind: &Kind,
-    mut place: Value,
-    before: &Value,
-    after: &Value,
-) -> DeletedVolumes {
-    if !DATA_HOLDERS.contains(&&*kind.plural) {
-        return DeletedVolumes::none();
-    }
-    let change = if after["spec"] != before["spec"] {
-        json!({"spec": after["spec"]})
-    } else if is_terminating(before) && after == before {
-        json!({"metadata": {"finalizers": null}})
-    } else {
-        return DeletedVolumes::none();
-    };
-    (place["version"], place["mergePatch"]) = (json!(kind.version), change);
-    DeletedVolumes::of_objects(client, &[place]).await
 }
 
 fn as_json(patch: &str, format: PatchFormat) -> CliResult<Bytes> {

@@ -19,9 +19,10 @@ use super::drain::preview::{self, DrainForecast, DrainScope};
 use crate::{
     cluster::node_loss,
     connection::{Client, ClusterIdentity},
+    consent::ConsentMode,
     deploy::{
         self, ApplyOptions, gather, secret_fields, seed,
-        send::{CheckedParts, Transactions, forecast, kinds_of, one_by_one, print_warnings, volumes::DeletedVolumes},
+        send::{CheckedParts, Transactions, forecast, kinds_of, one_by_one, print_warnings},
     },
     error::{CliResult, refused},
     manifests::{self, refusal_of, sources::ManifestSources},
@@ -57,6 +58,7 @@ pub struct PlanArgs {
 }
 
 pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    client.consent().set_mode(ConsentMode::Plan);
     let cluster = client.cluster().await;
     if plan.output.is_none() {
         cluster.print_plan_heading();
@@ -75,7 +77,8 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     }
     let planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
     deploy::warn(&planned);
-    deploy::warn_of_local_inputs(&planned.variables);
+    deploy::print_local_inputs(&planned.variables);
+    client.obtain_consent(planned.hazards.clone()).await?;
 
     let DeployPlan { manifests, steps, variables, images, .. } = &planned;
     steps.conflicts.iter().for_each(|conflict| eprintln!("warning: apply would fail: {conflict}"));
@@ -83,10 +86,6 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     let checked = match &transactions {
         Some(transactions) => transactions.check().await?,
         None => None,
-    };
-    let volumes = match &transactions {
-        Some(transactions) => transactions.deleted_volumes().await,
-        None => DeletedVolumes::none(),
     };
     let (mut forecast, kinds) = match transactions.zip(checked) {
         Some((transactions, checked)) => {
@@ -120,7 +119,8 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         steps.binds.iter().for_each(|bind| println!("{bind}"));
         files.print();
     }
-    print(&plan, &cluster, forecast, &volumes, &kinds, files.would_change());
+    set_field(&mut forecast, ["hazards"], json!(client.consent().unaccepted()));
+    print(&plan, &cluster, forecast, &kinds, files.would_change());
     Ok(())
 }
 
@@ -128,12 +128,10 @@ fn print(
     plan: &PlanArgs,
     cluster: &ClusterIdentity,
     mut forecast: Value,
-    volumes: &DeletedVolumes,
     kinds: &[&'static Kind],
     changes_files: bool,
 ) {
     if plan.output.is_some() {
-        set_field(&mut forecast, ["deletedVolumes"], volumes.to_json());
         set_field(&mut forecast, ["cluster"], cluster.name_or_address().into());
         println!("{forecast:#}");
     } else {
@@ -142,7 +140,6 @@ fn print(
         if lines.is_empty() && !changes_files {
             println!("nothing would change");
         }
-        volumes.print();
         node_loss::warnings(&forecast).iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
 }
@@ -185,8 +182,6 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
     let moves =
         if plan.move_volumes { scope.moves.clone() } else { scope.plan_moves(client).await.unwrap_or_default() };
 
-    let mut objects = scope.simulated_objects(&request);
-    objects.extend(scope.pods.iter().map(deletion));
     let mut forecast = scope.forecast(client, &request).await?;
     let drain = DrainForecast::of(&forecast)?;
 
@@ -206,7 +201,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
             println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
         }
     }
-    print(plan, cluster, forecast, &DeletedVolumes::of_objects(client, &objects).await, &[], false);
+    print(plan, cluster, forecast, &[], false);
     if plan.output.is_none() {
         drain.check_lines().iter().for_each(|line| println!("{line}"));
     }
@@ -221,12 +216,6 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
         eprintln!("warning: the drain would fail: {}", plain(&error.message));
     }
     volume_moves::check(&scope.moves)
-}
-
-/// The object of a transaction that deletes a pod.
-fn deletion(pod: &Value) -> Value {
-    let metadata = &pod["metadata"];
-    json!({"plural": "pods", "version": "v1", "namespace": metadata["namespace"], "name": metadata["name"], "delete": {}})
 }
 
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.

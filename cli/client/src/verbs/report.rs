@@ -86,14 +86,14 @@ pub async fn run(
         return Err(CliError::new(format!("nothing could be collected: {}", report.missing.join("; ")))
             .hint("run it as an administrator of the cluster, or as root on the machine in question"));
     }
+    if !redactor.knows_secrets() {
+        report.leave_out_logs();
+    }
     let missing: String = report.missing.iter().map(|what| format!("not included: {what}\n")).collect();
     let summary = format!("written by copepod {} at {}\n{missing}", env!("CARGO_PKG_VERSION"), Timestamp::now());
     report.files.insert("summary.txt".into(), summary);
     write_archive(&path, &name, &report.files, &redactor).context(path.display())?;
     eprint!("{}", redactor.redact(&missing));
-    if !redactor.knows_secrets() {
-        eprintln!("warning: the cluster's Secrets could not be read, so a log line that quotes one was not redacted");
-    }
     println!("wrote {}; it has names, addresses and logs, so read it before you share it", path.display());
     Ok(())
 }
@@ -164,6 +164,13 @@ impl Report {
         self.n_machines += 1;
         // A node must not choose paths outside its directory.
         self.files.extend(files.into_iter().map(|(name, text)| (format!("{directory}/{}", file_name(&name)), text)));
+    }
+
+    /// A daemon's log may quote a Secret, which cannot be redacted unless it is known.
+    fn leave_out_logs(&mut self) {
+        self.files.retain(|path, _| !path.ends_with(".log") || path.ends_with("/kernel.log"));
+        let reason = "the logs of the daemons, because they may quote Secrets that could not be read";
+        self.missing.push(format!("{reason}; `journalctl -u 'copepod-*'` prints them on each machine"));
     }
 
     async fn add_json(&mut self, client: &Client, name: &str, path: &str) -> Option<Value> {

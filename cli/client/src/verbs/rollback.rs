@@ -1,9 +1,10 @@
 //! `copepod rollback`: returns a project to an earlier release, after showing what that changes.
 
-use std::{collections::BTreeMap, io::IsTerminal, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use copepod_api::{
+    hazards::{Hazard, HazardKind},
     json::set_field,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
     transactions::{ApplyRequest, ApplyResponse, ApplyResult},
@@ -18,14 +19,13 @@ use serde_json::json;
 
 use crate::{
     cluster::targets::{self, label_at},
-    connection::{Client, rest_mapper::other_kinds, streams::terminal},
+    connection::{Client, rest_mapper::other_kinds},
     deploy::{
         self, gather,
         releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
         send::{
             forecast::{self, PendingForecast},
             print_warnings, refused_release, result_lines,
-            volumes::DeletedVolumes,
         },
     },
     error::{CliError, CliResult},
@@ -49,11 +49,11 @@ pub struct RollbackArgs {
     /// Restore the files and images of a Compose project, but keep its current variables
     #[arg(long)]
     keep_variables: bool,
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    yes: bool,
+    /// Has no effect
+    #[arg(long = "yes", short = 'y', hide = true)]
+    _yes: bool,
     /// Print the plan without changing anything
-    #[arg(long, conflicts_with = "yes")]
+    #[arg(long)]
     dry_run: bool,
     /// Do not wait for the rollback to finish
     #[arg(long)]
@@ -83,45 +83,41 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     })?;
     let wanted = args.to.or(number);
     let target = target(&history, wanted, args.keep_variables)?;
+    if wanted.is_none() {
+        check_no_unfinished_rollback(&history, target)?;
+    }
+
+    client.consent().preview_if(args.dry_run);
+    let preview = client.previewing();
     let trial = request(client, target, args.keep_variables).await?;
     let trial = ApplyRequest { dry_run: true, ..trial };
-    let mut answer = send(client, &trial).await?;
+    let mut answer = send(&preview, &trial).await?;
+    let mut hazards = preview.consent().unaccepted();
 
-    let asks = !args.yes && std::io::stdin().is_terminal();
     let mut pending = None;
     if args.output.is_none() {
         print_plan(client, &history, target, args.keep_variables, &answer.results).await;
-        let volumes = DeletedVolumes::of(client, &trial, false).await;
 
-        // The rollback waits for the forecast only if the user decides by it.
+        // The rollback itself does not wait for the forecast.
         pending = PendingForecast::start(client, &json!(trial)).await;
-        if asks || args.dry_run {
+        if args.dry_run {
             print_pods(pending.take()).await;
         }
-        volumes.print();
     }
 
     if !args.keep_variables {
         warn_of_reverted_variables(client, target).await;
-        warn_of_losses(client, &history, &answer.results).await?;
+        hazards.extend(lost_variables(client, &history, &answer.results).await?);
     }
     warn_of_unreverted_files(client, target).await;
     print_warnings(&answer.results, &[]);
     for warning in answer.release.iter().flat_map(|release| &release.warnings) {
         eprintln!("warning: {}", plain(warning));
     }
-    if wanted.is_none()
-        && let Some(warning) = unfinished_rollback_warning(&history, target)
-    {
-        eprintln!("warning: {warning}");
-    }
+    client.obtain_consent(hazards).await?;
 
     let mut follower = None;
     if !args.dry_run {
-        if asks && !terminal::confirm(client.cluster().await, "roll back?")? {
-            return Err(CliError::new("nothing was changed"));
-        }
-
         // Each attempt is planned again, because another release may have changed the variables.
         let attempt = async || send(client, &request(client, target, args.keep_variables).await?).await;
         let started = turns::retrying(client, namespace, args.timeout, attempt).await?;
@@ -191,21 +187,18 @@ async fn send(client: &Client, request: &ApplyRequest<ObjectManifest>) -> CliRes
     client.transact(request).await?.map_err(|status| refused_release(&status))
 }
 
-/// Returns a warning if the target is older than that of a rollback in progress. This is not an error, because a script
-/// may roll back twice on purpose.
-fn unfinished_rollback_warning(history: &ReleaseHistory, target: &Release) -> Option<String> {
-    let live = history.live()?;
+/// Fails if the target is older than that of a rollback in progress, which the user probably means to resume.
+fn check_no_unfinished_rollback(history: &ReleaseHistory, target: &Release) -> CliResult {
+    let Some(live) = history.live() else { return Ok(()) };
     let is_rolling_back = live.spec.cause == ReleaseCause::Rollback && live.status.phase == ReleasePhase::Progressing;
     if !is_rolling_back || target.origin() >= live.origin() {
-        return None;
+        return Ok(());
     }
 
-    Some(format!(
-        "a rollback to release {} is still in progress; this command does not resume it, but rolls back further, to \
-         release {}",
-        live.origin(),
-        target.origin()
-    ))
+    Err(CliError::new(format!("a rollback to release {} is still in progress", live.origin())).hint(format!(
+        "nothing was changed; `copepod releases` shows its status. To roll back further, add --to {}",
+        target.spec.number
+    )))
 }
 
 /// A rollback does not need to read the variables, so a failure to compare them does not stop it.
@@ -232,14 +225,16 @@ async fn warn_of_unreverted_files(client: &Client, target: &Release) {
     }
 }
 
-async fn warn_of_losses(client: &Client, history: &ReleaseHistory, results: &[ApplyResult]) -> CliResult {
+async fn lost_variables(client: &Client, history: &ReleaseHistory, results: &[ApplyResult]) -> CliResult<Vec<Hazard>> {
     let changes_variables = |it: &ApplyResult| it.place.name.starts_with(VARIABLES_PREFIX) && it.is_change();
-    let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(()) };
-    let names = gather::decide(client, |facts| unreleased_variables(live, facts)).await?.join(", ");
-    if !names.is_empty() {
-        eprintln!("warning: no release has the values of {names}, so they would be lost; set them again afterwards");
-    }
-    Ok(())
+    let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(Vec::new()) };
+
+    let hazard = |name: &String| {
+        let subject = format!("{}/{}/{name}", live.metadata.namespace, live.spec.project);
+        Hazard::new(HazardKind::LosesVariable, subject, format!("lose the value of {name}, which no release has"))
+            .with_fix("to keep the current variables, add --keep-variables")
+    };
+    Ok(gather::decide(client, |facts| unreleased_variables(live, facts)).await?.iter().map(hazard).collect())
 }
 
 async fn print_plan(
@@ -304,8 +299,8 @@ mod tests {
     }
 
     #[test]
-    fn a_second_rollback_warns_only_while_the_first_is_in_progress() {
-        for (phase, warns) in [(ReleasePhase::Progressing, true), (ReleasePhase::Succeeded, false)] {
+    fn a_second_rollback_is_refused_only_while_the_first_is_in_progress() {
+        for (phase, is_refused) in [(ReleasePhase::Progressing, true), (ReleasePhase::Succeeded, false)] {
             let mut first = rolled_out(4, phase);
             first.spec.cause = ReleaseCause::Rollback;
             first.spec.restores = Some(2);
@@ -314,7 +309,7 @@ mod tests {
 
             let second = history.rollback_target().unwrap();
             assert_eq!(second.origin(), 1);
-            assert_eq!(unfinished_rollback_warning(&history, second).is_some(), warns, "{phase:?}");
+            assert_eq!(check_no_unfinished_rollback(&history, second).is_err(), is_refused, "{phase:?}");
         }
     }
 

@@ -95,7 +95,8 @@ pub struct RunArgs {
 pub const RUN_MANAGER: &str = "copepod-run";
 
 pub async fn run(mut args: RunArgs, client: &Client, namespace: &str) -> CliResult {
-    let client = &client.named(RUN_MANAGER);
+    let reviewed = &client.named(RUN_MANAGER);
+    let client = &reviewed.without_review();
     let mut workloads = workloads(client, namespace).await?;
     let mut specified = None;
     if args.service.contains('/') {
@@ -117,7 +118,8 @@ pub async fn run(mut args: RunArgs, client: &Client, namespace: &str) -> CliResu
         }
         Ok(workload) => run_one_off(&args, client, namespace, workload, &workloads).await?,
         Err(unknown) => {
-            let workload = unapplied::prepare(client, namespace, &args.service, args.timeout).await?.ok_or(unknown)?;
+            let workload =
+                unapplied::prepare(reviewed, namespace, &args.service, args.timeout).await?.ok_or(unknown)?;
             // No pod of this service writes to its volumes.
             args.write_volumes = true;
             run_one_off(&args, client, namespace, &workload, &workloads).await?

@@ -10,7 +10,6 @@ use self::consequences::Resize;
 use crate::{
     cluster::targets::{self, label},
     connection::Client,
-    deploy::send::volumes::DeletedVolumes,
     error::{CliError, CliResult},
 };
 
@@ -58,9 +57,6 @@ async fn scale_one(client: &Client, namespace: &str, kind: &'static Kind, name: 
     let had = before["spec"]["replicas"].as_u64().unwrap_or(0);
 
     let resize = Resize { kind, namespace, name, from: had, to: replicas.into() };
-    if resize.to < resize.from {
-        DeletedVolumes::of_objects(client, &[resize.to_txn_object()]).await.warn();
-    }
     let forecast = resize.start_forecast(client).await;
 
     api.merge_scale(name, &json!({"spec": {"replicas": replicas}})).await??;

@@ -5,7 +5,13 @@ mod adoptions;
 use std::time::Instant;
 
 use clap::Args;
-use copepod_api::{Status, request::refusals::split_refusals, transactions::APPLY_PATH, volume_state::ClaimMarks};
+use copepod_api::{
+    Status,
+    hazards::{Hazard, HazardKind},
+    request::refusals::split_refusals,
+    transactions::APPLY_PATH,
+    volume_state::ClaimMarks,
+};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
@@ -13,8 +19,8 @@ use self::adoptions::{AwaitedAdoption, asks_for_files};
 use super::run::RUN_MANAGER;
 use crate::{
     cluster::targets::label_in,
-    connection::{Client, rest_mapper::other_kinds, streams::terminal},
-    deploy::send::{MANAGER, forecast, print_warnings, volumes::DeletedVolumes},
+    connection::{Client, rest_mapper::other_kinds},
+    deploy::send::{MANAGER, forecast, print_warnings},
     error::{CliError, CliResult, combine_errors, refused, unanswered},
     output::{field_lines, list, printable, time},
 };
@@ -28,7 +34,7 @@ pub struct UndoArgs {
     /// been undone
     #[arg(value_parser = number_or_last)]
     transaction: UndoTarget,
-    /// Do not ask for confirmation
+    /// With `last`, undo the transaction without asking whether it is the right one
     #[arg(long, short)]
     yes: bool,
     /// Print the plan without changing anything
@@ -82,6 +88,11 @@ fn newest_in_effect(transactions: &[Value], user: &Value) -> Option<u64> {
 
 pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult {
     let client = &client.keeping_connections();
+    client.consent().preview_if(undo.dry_run);
+    if undo.yes || undo.dry_run {
+        client.consent().imply(&[HazardKind::Reverts]);
+    }
+
     let transaction = match undo.transaction {
         UndoTarget::Number(number) => number,
         UndoTarget::Last => last(client, namespace).await?,
@@ -111,7 +122,8 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     let kinds = other_kinds(client).await;
     let labels: Vec<String> = objects.iter().map(|object| label_in(object, &kinds, namespace)).collect();
     let mut txn = json!({"objects": objects, "manager": MANAGER, "purpose": {"undo": number}, "dryRun": true});
-    client.post(APPLY_PATH, &txn).await?.map(drop).or_else(|status| not_undone(&status, &labels))?;
+    let preview = client.previewing();
+    preview.post(APPLY_PATH, &txn).await?.map(drop).or_else(|status| not_undone(&status, &labels))?;
     for ((object, fields), label) in objects.iter().zip(list(&steps["fields"])).zip(&labels) {
         println!("{label} would be {}", outcome(object));
         field_lines(fields).iter().for_each(|line| println!("{line}"));
@@ -126,13 +138,17 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     if let Ok(forecast) = forecast::ask(client, txn.to_string()).await? {
         forecast::pod_lines(&forecast).iter().for_each(|line| println!("{line}"));
     }
-    DeletedVolumes::of_objects(client, objects).await.print();
+
+    let mut hazards = preview.consent().unaccepted();
+    if matches!(undo.transaction, UndoTarget::Last) {
+        let effect = format!("undo transaction {transaction}, which is your last change");
+        hazards.push(Hazard::new(HazardKind::Reverts, transaction, effect));
+    }
+    client.obtain_consent(hazards).await?;
     if undo.dry_run {
         return Ok(());
     }
-    if !undo.yes {
-        terminal::require_confirmation(client, "undo it?").await?;
-    }
+
     let mut adoptions = Vec::new();
     for step in objects.iter().filter(|step| asks_for_files(step)) {
         adoptions.push(AwaitedAdoption::of(client, step).await);

@@ -21,7 +21,7 @@ use super::{
     mounts::{self, ServiceMount},
     replacement, workload,
 };
-use crate::{BindKind, Checked, ComposeBind, is_placeholder, tree::YamlNode, with_slashes};
+use crate::{BindKind, Checked, ComposeBind, RemovedFiles, is_placeholder, tree::YamlNode, with_slashes};
 
 /// Returns each path that services mount, once. Mistakes are reported when each mount is added.
 pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
@@ -193,7 +193,7 @@ fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &P
     }
 
     let mut copy = found.unwrap_or_default();
-    warn_of_removed_files(project, mount, bind, &copy);
+    note_removed_files(project, pod, mount, bind, &copy);
     omit_inner_volumes(project, bind, &mut copy);
 
     let name = bind.secret_name(project);
@@ -229,8 +229,8 @@ fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind)
     }
 }
 
-/// Reports the files that a running copy loses. They may exist only in a teammate's checkout, because Git ignores them.
-fn warn_of_removed_files(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind, copy: &CopiedFiles) {
+/// Records the files that a running copy loses. They may exist only in a teammate's checkout, because Git ignores them.
+fn note_removed_files(project: &mut Project, pod: &Pod, mount: &ServiceMount, bind: &ProjectBind, copy: &CopiedFiles) {
     let local: BTreeSet<&str> = copy.files.iter().map(|file| file.path.as_str()).collect();
     let is_single_file = local.contains("");
     let is_from_git = project.host.is_tracked(&bind.path) && project.host.was_tracked(&bind.path);
@@ -239,14 +239,22 @@ fn warn_of_removed_files(project: &mut Project, mount: &ServiceMount, bind: &Pro
     }
 
     let running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
-    let mut removed: BTreeSet<&str> = running.map(|item| text_at(item, "path")).collect();
-    removed.retain(|path| !local.contains(path) && !is_placeholder(path));
+    let running: BTreeSet<&str> = running.map(|item| text_at(item, "path")).collect();
+
+    // Each build of assets replaces files such as app.1f3a.js with others of the same type.
+    let added: BTreeSet<_> = local.difference(&running).filter_map(|path| Path::new(path).extension()).collect();
+    let is_replaced = |path: &str| Path::new(path).extension().is_some_and(|extension| added.contains(extension));
+    let removed = Vec::from_iter(running.difference(&local).filter(|path| !is_placeholder(path) && !is_replaced(path)));
     let Some(first) = removed.first() else { return };
 
     let others = if removed.len() > 1 { format!(" and {} more", removed.len() - 1) } else { String::new() };
-    let written = mount.source;
-    let advice = "if that is not intended, apply from a checkout that has all files";
-    project.warn(mount.at, format!("the service loses files that {written} is missing: {first}{others}; {advice}"));
+    let files = RemovedFiles {
+        service: dns_label(&pod.service.key),
+        source: mount.source.to_string(),
+        target: text_at(&mount.fields, "mountPath").to_owned(),
+        summary: format!("{first}{others}"),
+    };
+    project.steps.removed_files.push(files);
 }
 
 /// Returns whether a checkout has none of the files of a running copy, as happens when Git ignores them.

@@ -118,11 +118,17 @@ fn an_interrupted_copy_is_noticed_without_its_files() {
 #[test]
 fn files_that_a_copy_loses_are_reported() {
     let keys = "volumes: ['./site:/site:ro']";
-    let both = "== site/a\nx\n== site/b\nx";
+    let both = "== site/a\nx\n== site/b.js\nx";
     let before = web(keys, both);
 
-    assert!(!web_in(&before, keys, both)["warnings"].to_string().contains("loses files"));
-    assert!(web_in(&before, keys, "== site/a\nx")["warnings"].to_string().contains("./site is missing: b;"));
+    for (files, expected) in [
+        (both, None),
+        ("== site/a\nx", Some("b.js")),
+        ("== site/a\nx\n== site/c.css\nx", Some("b.js")),
+        ("== site/a\nx\n== site/rebuilt.js\nx", None),
+    ] {
+        assert_eq!(web_in(&before, keys, files)["removed"]["/site"].as_str(), expected, "{files}");
+    }
 }
 
 #[test]

@@ -191,6 +191,7 @@ impl ComposeConverter {
             all.steps.obsolete.extend(steps.obsolete);
             all.steps.orphans.extend(steps.orphans);
             all.steps.conflicts.extend(steps.conflicts);
+            all.steps.removed_files.extend(steps.removed_files);
         }
         if mistakes.is_empty() { Ok(all) } else { Err(Undecided::Refused(mistakes)) }
     }

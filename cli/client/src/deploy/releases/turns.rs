@@ -57,10 +57,13 @@ pub async fn retrying<T>(
     timeout: Duration,
     mut attempt: impl AsyncFnMut() -> CliResult<T>,
 ) -> CliResult<T> {
-    let mut wait = Wait::new(client, "the previous release").timeout(timeout);
+    // The time counts from the first refusal, because the attempt before it may have waited for an answer.
+    let mut wait: Option<Wait> = None;
     let mut printed = String::new();
     loop {
-        let refusal = match attempt().await {
+        let outcome = attempt().await;
+        let wait = wait.get_or_insert_with(|| Wait::new(client, "the previous release").timeout(timeout));
+        let refusal = match outcome {
             Err(error) if error.cause == Some(FailureCause::ReleaseConflict) && !wait.is_late() => error.message,
             outcome => return outcome,
         };

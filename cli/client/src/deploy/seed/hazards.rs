@@ -2,29 +2,27 @@
 
 use std::path::Path;
 
+use copepod_api::hazards::{Hazard, HazardKind};
+
 use super::local::LocalEntry;
 
-/// Returns the warnings about a first copy. `host_name` is that of the service, if it is stable.
-pub fn warnings(entries: &[LocalEntry], host_name: Option<&str>) -> Vec<String> {
-    open_database(entries).into_iter().chain(other_host_name(entries, host_name)).collect()
-}
-
 /// Looks for the files that PostgreSQL, MySQL, MariaDB, MongoDB and SQLite remove or empty when they shut down.
-fn open_database(entries: &[LocalEntry]) -> Option<String> {
+pub fn open_database(entries: &[LocalEntry], claim: &str) -> Option<Hazard> {
     let marker = entries.iter().find(|entry| {
         let name = file_name(&entry.source);
         entry.size > 0 && (["postmaster.pid", "ibtmp1", "mongod.lock"].contains(&name) || name.ends_with("-shm"))
     })?;
 
-    Some(format!(
-        "{} shows that a database is running or was not shut down cleanly, and a copy of a running one can be \
-         corrupt; if it is running, stop it, delete the PVC and its workloads, and apply again",
+    let effect = format!(
+        "copy a database that is running or was not shut down cleanly, as {} shows; the copy can be corrupt",
         marker.source.display()
-    ))
+    );
+    Some(Hazard::new(HazardKind::InconsistentData, claim, effect).with_fix("stop the local database, and apply again"))
 }
 
 /// Checks that RabbitMQ will find its directory `NODE@HOST`. Docker's default host name is the container's ID.
-fn other_host_name(entries: &[LocalEntry], host_name: Option<&str>) -> Option<String> {
+/// `host_name` is that of the service, if it is stable.
+pub fn other_host_name(entries: &[LocalEntry], host_name: Option<&str>) -> Option<String> {
     // Each earlier container has left a directory too.
     let stores = entries.iter().filter(|entry| file_name(&entry.source) == "msg_stores");
     let directory = stores.max_by_key(|entry| entry.modified)?.source.parent()?;
@@ -61,7 +59,8 @@ mod tests {
         for (path, size, expected) in
             [("pg/postmaster.pid", 90, 1), ("pg/postmaster.opts", 30, 0), ("mongod.lock", 2, 1), ("mongod.lock", 0, 0)]
         {
-            assert_eq!(warnings(&[LocalEntry { size, ..entry(path) }], None).len(), expected, "{path} {size}");
+            let found = open_database(&[LocalEntry { size, ..entry(path) }], "shop/db");
+            assert_eq!(found.iter().len(), expected, "{path} {size}");
         }
     }
 
@@ -71,9 +70,9 @@ mod tests {
         let entries = [newest, entry("mnesia/rabbit@old/msg_stores")];
 
         for host_name in [None, Some("mq"), Some("old")] {
-            assert!(warnings(&entries, host_name)[0].contains("`hostname: \"3f2a\"`"));
+            assert!(other_host_name(&entries, host_name).unwrap().contains("`hostname: \"3f2a\"`"));
         }
-        assert!(warnings(&entries, Some("3f2a")).is_empty());
-        assert!(warnings(&[entry("mnesia/rabbit@localhost/msg_stores")], None).is_empty());
+        assert!(other_host_name(&entries, Some("3f2a")).is_none());
+        assert!(other_host_name(&[entry("mnesia/rabbit@localhost/msg_stores")], None).is_none());
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use copepod_api::{compose::file_transfer::SentKind, shell_word, volume_moves::size_for_people};
 use serde_json::{Value, json};
 
-use super::{decision::FileConflict, local::LocalEntry, transfer::SeedTransfer};
+use super::{decision::FileConflict, hazards, local::LocalEntry, transfer::SeedTransfer};
 use crate::output::{abridged, counted, plain};
 
 /// The maximum number of files that a message lists.
@@ -116,29 +116,21 @@ impl SeedTransfer<'_> {
         }
         self.print_ignored();
 
+        if self.seed.is_new
+            && let Some(warning) = hazards::other_host_name(&self.tree.entries, self.seed.host_name.as_deref())
+        {
+            eprintln!("warning: PVC {}: {}", self.seed.claim, plain(&warning));
+        }
         if !self.tracked.untracked.is_empty() {
             let paths = abridged(self.tracked.untracked.iter().map(|path| plain(path)), LISTED_MAX);
             eprintln!("note: Git no longer tracks these files of {shown}, and the volume keeps them: {paths}");
         }
 
-        let changes: Vec<_> = self.tracked.changes.iter().filter(|change| !change.is_repeated).collect();
-        let Some(seed) = self.seed.tracked.as_ref().filter(|_| !changes.is_empty()) else { return };
-        let large = changes.iter().filter(|change| {
-            seed.released
-                .as_ref()
-                .and_then(|released| released.get(&change.path))
-                .is_some_and(|it| it.content.is_none())
-        });
-        let large = abridged(large.map(|change| plain(&change.path)), LISTED_MAX);
-
-        if !seed.is_delivered {
+        let has_changes = self.tracked.changes.iter().any(|change| !change.is_repeated);
+        if has_changes && self.seed.tracked.as_ref().is_some_and(|seed| !seed.is_delivered) {
             eprintln!(
                 "warning: the running pods are from before {shown} was part of releases, so they are not restarted"
             );
-        } else if seed.released.is_some() && !seed.is_revertible {
-            eprintln!("warning: a rollback to the running pods will not revert the changed files in {shown}");
-        } else if !large.is_empty() {
-            eprintln!("warning: {shown} is too large for a release, so a rollback will not revert {large}");
         }
     }
 

@@ -5,9 +5,12 @@ use std::{
     path::PathBuf,
 };
 
-use copepod_api::compose::{
-    file_transfer::{FileReply, FileRequest, FileWrite, SentDigest, SentKind},
-    tracked_files::FileVersions,
+use copepod_api::{
+    compose::{
+        file_transfer::{FileReply, FileRequest, FileWrite, SentDigest, SentKind},
+        tracked_files::FileVersions,
+    },
+    hazards::{Hazard, HazardKind},
 };
 use copepod_compose::{ComposeSeed, SeedKind};
 use k8s_openapi::api::core::v1::Secret;
@@ -15,7 +18,6 @@ use serde_json::Value;
 
 use super::{
     decision::{self, FileConflict, FileHistory, FileVerdict},
-    hazards,
     local::{LocalEntry, LocalTree},
     receiver::{OutgoingRequest, ReceiverPod},
     record::{self, RECORD_ENTRIES_MAX, RecordKind, SentEntry, SentRecord, path_key},
@@ -88,11 +90,6 @@ impl<'a> SeedTransfer<'a> {
         };
         let released = transfer.compare_tracked().await?;
         transfer.check_readable()?;
-        if seed.is_new {
-            for warning in hazards::warnings(&transfer.tree.entries, seed.host_name.as_deref()) {
-                eprintln!("warning: PVC {}: {}", seed.claim, plain(&warning));
-            }
-        }
 
         let n_entries = transfer.tree.entries.len().max(transfer.record.n_entries());
         if !transfer.is_exact() && transfer.has_files() && n_entries > RECORD_ENTRIES_MAX {
@@ -105,6 +102,11 @@ impl<'a> SeedTransfer<'a> {
 
         transfer.compare(&released);
         Ok(Some(transfer))
+    }
+
+    /// Returns the PVC as the subject of a hazard.
+    pub fn subject(&self) -> String {
+        format!("{}/{}", self.namespace, self.seed.claim)
     }
 
     pub fn has_files(&self) -> bool {
@@ -126,14 +128,14 @@ impl<'a> SeedTransfer<'a> {
         !self.is_exact() && !self.tracked.changes.is_empty()
     }
 
-    /// Fails if the release would replace or remove what a container has written.
-    pub async fn check(&mut self, pod: &ReceiverPod<'_>, is_forced: bool) -> CliResult {
+    /// Returns a hazard if the release would replace or remove what a container has written.
+    pub async fn check(&mut self, pod: &ReceiverPod<'_>) -> CliResult<Option<Hazard>> {
         let paths = self.tracked.inspected();
         let found = self.inspect(pod, paths.iter().map(String::as_bytes)).await?;
         let conflicts = self.tracked.compare(&paths.into_iter().zip(found).collect());
         self.tracked.checked = self.seed.tracked.as_ref().map(|seed| seed.files.digest_below(""));
         if conflicts.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
 
         let target = &self.seed.copy_target;
@@ -147,15 +149,11 @@ impl<'a> SeedTransfer<'a> {
         if self.seed.file_name.is_none() {
             what = format!("{} in {target}", abridged(conflicts.iter().map(|(path, _)| plain(path)), LISTED_MAX));
         }
-        if !is_forced {
-            return Err(CliError::new(format!("this release would overwrite what a container has changed: {what}")).hint(
-                "nothing was changed; revert your change, or save the container's version with `copepod cp` and pass --force",
-            ));
-        }
-
-        eprintln!("warning: --force overwrites what a container has changed: {what}");
         self.record.set_written();
-        Ok(())
+
+        let effect = format!("overwrite what a container has changed: {what}");
+        let fix = "revert your change, or first save the container's version with `copepod cp`";
+        Ok(Some(Hazard::new(HazardKind::LosesWrites, self.subject(), effect).with_fix(fix)))
     }
 
     /// Returns the versions of tracked files that the release may replace, unless the stored ones stay as they are.

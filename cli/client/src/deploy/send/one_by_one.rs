@@ -78,6 +78,11 @@ pub async fn run(
     Ok(())
 }
 
+/// Fails where the first round of [`run`] would, and changes nothing.
+pub async fn review(client: &Client, manifests: &[ObjectManifest], force: bool) -> CliResult {
+    check(client, &Vec::from_iter(manifests), force, 0).await.map(drop)
+}
+
 /// A manifest that can be applied, and whether its object exists.
 type Ready<'a> = (&'a ObjectManifest, bool);
 

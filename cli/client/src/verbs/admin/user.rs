@@ -120,7 +120,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
                 Vec::new()
             });
             let granted = bindings_of(&bindings, &name, &stored["spec"]["groups"]);
-            security.confine(client, &name, namespace, &granted).await?;
+            security.confine(client, &name, namespace, &granted, &[]).await?;
 
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
             users(client).merge(&name, &patch).await??;
@@ -295,13 +295,17 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     let action = if stored.is_some() { "mergePatch" } else { "create" };
     let mut steps = vec![step("copepod.io", "users", "", &name, action, object)];
 
-    let mut granted = bindings_of(&bindings(client).await?, &name, &json!(groups));
+    let all = bindings(client).await?;
+    let held = if stored.is_some() { bindings_of(&all, &name, &old["spec"]["groups"]) } else { Vec::new() };
+    let mut granted = bindings_of(&all, &name, &json!(groups));
     for role in &roles {
         let step = binding(client, &name, role, namespace).await?;
         granted.push(json!({"metadata": {"namespace": namespace}, "roleRef": step["object"]["roleRef"]}));
         steps.push(step);
     }
-    security.confine(client, &name, namespace, &granted).await?;
+    let role = |binding: &Value| json!([binding["metadata"]["namespace"], binding["roleRef"]]);
+    granted.retain(|binding| held.iter().all(|other| role(other) != role(binding)));
+    security.confine(client, &name, namespace, &held, &granted).await?;
 
     commit(client, steps, "user add").await?;
     let roles = roles_of(&bindings(client).await?, &name, &json!(groups));

@@ -1,6 +1,4 @@
-//! Reads which objects `copepod delete -f` deletes, and asks about a project that only their names suggest.
-
-use std::io::IsTerminal;
+//! Reads which objects `copepod delete -f` deletes.
 
 use copepod_api::releases::ReleaseOrder;
 use copepod_project::{
@@ -10,7 +8,7 @@ use copepod_project::{
 
 use super::Delete;
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
     deploy::gather,
     error::{CliError, CliResult},
     manifests,
@@ -29,7 +27,7 @@ pub async fn read(
 
     plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
     if let Some(guess) = &plan.guess {
-        confirm_project(client, guess).await?;
+        check_copy(guess)?;
     }
     plan.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
 
@@ -41,17 +39,11 @@ pub async fn read(
     Ok((plan.manifests, plan.release))
 }
 
-/// Asks about a project that was recognised only by its objects. A script has to specify it, unless it has a copy of
-/// the project's files.
-async fn confirm_project(client: &Client, guess: &GuessedProject) -> CliResult {
+/// A project that was recognised only by its objects has to be specified, unless the files are a copy of its own.
+fn check_copy(guess: &GuessedProject) -> CliResult {
     let owner = &guess.owner;
     let problem = format!("these objects belong to {owner}, which was applied from another path");
-    if std::io::stdin().is_terminal() {
-        eprintln!("warning: {problem}");
-        if terminal::confirm(client.cluster().await, "is that your project?")? {
-            return Ok(());
-        }
-    } else if guess.is_copy {
+    if guess.is_copy {
         eprintln!("warning: {problem}; deleting them, because they match these files");
         return Ok(());
     }

@@ -6,6 +6,7 @@
 
 use copepod_api::{
     Status,
+    hazards::Hazard,
     json::set_field,
     request::{
         TxnPurpose,
@@ -21,6 +22,7 @@ use crate::{
     connection::Client,
     deploy::send::{MANAGER, print_warnings},
     error::{CliResult, refused},
+    output::with_progress,
 };
 
 /// Deletes the targets, and prints the outcome of each.
@@ -61,20 +63,31 @@ pub(super) async fn send(client: &Client, delete: &Delete, targets: &[Target]) -
     Err(last.into())
 }
 
+/// Returns the hazards of deleting each target separately. The deletion itself reports any refusal.
+pub(super) async fn hazards(client: &Client, targets: impl Iterator<Item = &Target>) -> CliResult<Vec<Hazard>> {
+    let preview = client.without_warnings().previewing();
+    let options = DeleteParams { dry_run: true, ..DeleteParams::background() };
+    for target in targets {
+        drop(target.api(&preview).delete(&target.name, &options).await?);
+    }
+    Ok(preview.consent().unaccepted())
+}
+
 fn is_skipped(target: &Target, status: &Status) -> bool {
     status.code() == 404 || status.code() == 403 && target.is_record
 }
 
 /// Returns the refusal of each target, if any. Returns `None`, with nothing changed, if they need separate requests.
 async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> CliResult<Option<Vec<Option<Status>>>> {
-    if delete.dry_run || targets.len() == 1 {
+    if targets.len() == 1 {
         return Ok(None);
     }
     let Some(limits) = client.limits().await? else {
         return Ok(None);
     };
     if targets.len() > limits.objects_max {
-        warn_of_separate_requests(&format!("a transaction takes at most {} objects", limits.objects_max));
+        let reason = format!("a transaction takes at most {} objects", limits.objects_max);
+        prepare_separate_requests(client, targets, &reason).await?;
         return Ok(None);
     }
 
@@ -91,7 +104,7 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
             set_field(object, ["delete", "gracePeriodSeconds"], json!(delete.grace_period));
         }
 
-        let txn = json!({"manager": MANAGER, "purpose": purpose, "objects": objects});
+        let txn = json!({"manager": MANAGER, "purpose": purpose, "objects": objects, "dryRun": delete.dry_run});
         let status = match client.transact_encoded(txn.to_string()).await? {
             Ok(answer) => {
                 print_warnings(&answer.results, &[]);
@@ -100,7 +113,7 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
             Err(status) => status,
         };
         if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) {
-            warn_of_separate_requests(status.message());
+            prepare_separate_requests(client, targets, status.message()).await?;
             return Ok(None);
         }
 
@@ -119,6 +132,11 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
     }
 }
 
-fn warn_of_separate_requests(reason: &str) {
+/// Has all deletions reviewed before the first is made.
+async fn prepare_separate_requests(client: &Client, targets: &[Target], reason: &str) -> CliResult {
+    let found = with_progress(|| "checking the deletions".to_owned(), hazards(client, targets.iter())).await?;
+    client.obtain_consent(found).await?;
+
     eprintln!("warning: the objects are deleted one by one, and each needs its own undo: {reason}");
+    Ok(())
 }

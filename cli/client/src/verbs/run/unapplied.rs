@@ -30,7 +30,9 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
         return Ok(None);
     }
 
-    let checkout = manifests::read(&ManifestSources::for_service(service), client, Some(namespace)).await?;
+    let mut checkout = manifests::read(&ManifestSources::for_service(service), client, Some(namespace)).await?;
+    // This command has no -f with which to choose the files.
+    checkout.compose.iter_mut().for_each(|project| project.implicit_overrides.clear());
     let intent = ApplyOptions::default().intent(namespace);
     let mut plan = gather::decide(client, |facts| plan(&intent, &checkout, facts)).await?;
     let described = workloads_of(&plan.manifests);

@@ -60,7 +60,7 @@ pub(in crate::convert) fn add(project: &mut Project, at: &YamlNode, bind: &BindC
         return Err(at.message("the paths of the tracked files are too long for a release; add the files to the image"));
     }
 
-    let seed = TrackedSeed { files, released, is_delivered: false, is_revertible: false };
+    let seed = TrackedSeed { files, released, is_delivered: false };
     project.tracked.insert(bind.name.to_owned(), TrackedClaim { seed, is_local, secrets });
     Ok(())
 }
@@ -100,7 +100,6 @@ pub(in crate::convert) fn attach(project: &mut Project, pod: &mut Pod) {
             json!(mounts::declare(pod, json!({"projected": {"sources": sources}})));
 
         tracked.seed.is_delivered = true;
-        tracked.seed.is_revertible |= was_attached;
     }
 }
 

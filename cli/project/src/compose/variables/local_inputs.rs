@@ -1,37 +1,42 @@
 //! Finds what an apply would take from this machine alone, although no argument asks for it.
 //!
 //! Compose reads an override file and the shell implicitly. A developer's checkout has both, and they are meant for
-//! development. A project with stored variables is deployed from several machines, so it announces them when they are
-//! new.
+//! development. A project with stored variables is deployed from several machines, so a new override file is
+//! refused. A new variable is only listed, because that is also how CI passes one.
 
 use std::{collections::BTreeSet, path::Path};
 
 use copepod_compose::{ComposeHost, VariablesByService};
 
 use super::judgement::{RunningVariables, references};
-use crate::compose::{recording::ProjectRecording, stored::StoredProject};
+use crate::{
+    ProjectError,
+    compose::{recording::ProjectRecording, stored::StoredProject},
+};
 
-/// Returns a warning for each of these override files that neither Git nor the live release has.
-pub fn override_warnings(overrides: &[String], project: &StoredProject, machine: &dyn ComposeHost) -> Vec<String> {
+/// Fails if neither Git nor the live release has one of these override files.
+pub fn check_overrides(
+    overrides: &[String],
+    project: &StoredProject,
+    machine: &dyn ComposeHost,
+) -> Result<(), ProjectError> {
     // The recorded names are relative to the working directory of whoever applied them.
     let released = project.recording.iter().flat_map(|recording| &recording.files);
     let released: Vec<_> = released.map(|(name, _)| Path::new(name).file_name()).collect();
 
-    let mut warnings = Vec::new();
     for name in overrides {
         let path = Path::new(name);
         if !released.contains(&path.file_name()) && !machine.is_shared_file(path) {
-            warnings.push(format!(
-                "this apply includes {name}, which neither Git nor the live release has; to leave it out, pass only \
-                 the files to deploy with -f"
-            ));
+            let message = format!("this apply would include {name}, which neither Git nor the live release has");
+            return Err(ProjectError::new(message)
+                .hint("nothing was changed; pass each file to deploy with -f, with or without this one"));
         }
     }
-    warnings
+    Ok(())
 }
 
-/// Returns a warning if services would get variables from the shell that the live release did not take from a shell.
-pub fn shell_warning(
+/// Returns a note if services would get variables from the shell that the live release did not take from a shell.
+pub fn shell_note(
     read: &ProjectRecording,
     project: &StoredProject,
     running: &RunningVariables,
@@ -53,8 +58,5 @@ pub fn shell_warning(
         return None;
     }
 
-    Some(format!(
-        "this apply takes {} from this shell, unlike the live release; unset whatever is not meant for this cluster",
-        names.join(", ")
-    ))
+    Some(format!("note: this apply takes {} from this shell, unlike the live release", names.join(", ")))
 }

@@ -22,7 +22,7 @@ pub struct VariableReport {
     pub warnings: Vec<String>,
     /// The running services that keep the old value of an edited variable. A warning explains each.
     pub unreached: Vec<String>,
-    /// Warnings about what only this machine has. An apply on a terminal asks before it deploys that.
+    /// Notes and warnings about this machine's shell, which are printed before any build.
     pub local_inputs: Vec<String>,
     judgement: VariableJudgement,
 }
@@ -99,8 +99,8 @@ impl VariableReport {
     pub fn add_unset_build_secrets(&mut self, shell: &dyn Fn(&str) -> Option<String>) {
         for name in self.judgement.of_build_secrets.iter().filter(|name| shell(name).is_none()) {
             self.local_inputs.push(format!(
-                "{name} is not set in this shell, so its build secret is empty; export it, because build secrets come \
-                 from neither stored variables nor env files"
+                "warning: {name} is not set in this shell, so its build secret is empty; export it, because build \
+                 secrets come from neither stored variables nor env files"
             ));
         }
     }

@@ -510,10 +510,10 @@ fn a_tracked_env_file_can_be_replaced_by_a_shorter_one() {
 }
 
 #[test]
-fn an_untracked_override_is_announced_until_it_is_live() {
+fn an_untracked_override_is_refused_until_it_is_live() {
     let name = "compose.override.yaml";
     let file = "web: {image: web, environment: [KEY]}";
-    for (has_variables, sources, is_announced) in [
+    for (has_variables, sources, is_refused) in [
         (true, vec![("override", name)], true),
         (true, vec![("override", name), ("git", name)], false),
         (true, vec![("-f", name)], false),
@@ -525,11 +525,11 @@ fn an_untracked_override_is_announced_until_it_is_live() {
         }
         team.apply(file, &[]).unwrap();
 
-        team.apply(file, &sources).unwrap();
-        assert_eq!(team.local_inputs.contains(name), is_announced, "{has_variables} {sources:?}");
+        let refusal = team.apply(file, &sources).err().unwrap_or_default();
+        assert_eq!(refusal.contains(name), is_refused, "{has_variables} {sources:?}");
 
+        team.apply(file, &[("-f", name)]).unwrap();
         team.apply(file, &[("override", "shop/compose.override.yaml")]).unwrap();
-        assert_eq!(team.local_inputs, "");
     }
 }
 

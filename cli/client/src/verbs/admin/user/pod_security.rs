@@ -13,7 +13,8 @@ use kube_core::params::{Patch, PatchParams};
 use serde_json::{Value, json};
 
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
+    consent,
     error::{CliError, CliResult, ErrorContext, if_found},
     os::limited_input,
     output::{list, text},
@@ -44,24 +45,36 @@ pub struct PodSecurityArgs {
 }
 
 impl PodSecurityArgs {
-    /// Sets the requested level. Then asks or warns about each way in which `bindings` let the user run
-    /// unconfined pods. Call this before the user gets access.
-    pub async fn confine(&self, client: &Client, user: &str, namespace: Option<&str>, bindings: &[Value]) -> CliResult {
-        self.apply(client, namespace).await?;
+    /// Sets the requested level, and asks or warns about each other way in which the user can run unconfined pods. Fails
+    /// if the `added` bindings open a namespace for which nobody chooses a level. Call this before the user gets access.
+    pub async fn confine(
+        &self,
+        client: &Client,
+        user: &str,
+        namespace: Option<&str>,
+        held: &[Value],
+        added: &[Value],
+    ) -> CliResult {
+        let new = exposures(client, added).await;
+        let old = exposures(client, held).await;
+        let asks = consent::is_interactive() && self.pod_security.is_none();
 
-        let is_interactive = terminal::is_interactive();
-        for exposure in exposures(client, bindings).await {
-            if let Exposure::NoLevel(namespace) = &exposure
-                && is_interactive
-                && self.pod_security.is_none()
-                && preview_baseline(client, user, namespace).await?
-            {
-                set_level(client, namespace, ask_for_level(namespace)?).await?;
-            } else {
-                warn(user, &exposure);
+        let mut chosen = Vec::new();
+        for exposure in new.union(&old) {
+            match exposure {
+                Exposure::NoLevel(name) if self.pod_security.is_some() && namespace == Some(name) => (),
+                Exposure::NoLevel(name) if asks && preview_baseline(client, user, name).await? => {
+                    chosen.push((name, ask_for_level(name)?));
+                }
+                Exposure::NoLevel(name) if new.contains(exposure) => return Err(needs_level(user, name)),
+                _ => warn(user, exposure),
             }
         }
-        Ok(())
+
+        for (name, level) in chosen {
+            set_level(client, name, level).await?;
+        }
+        self.apply(client, namespace).await
     }
 
     /// Sets the requested level, if there is one.
@@ -121,6 +134,16 @@ enum Exposure {
     /// Pods in `kube-system` can mount the cluster's own Secrets at any level.
     SystemNamespace,
     NoLevel(String),
+}
+
+fn needs_level(user: &str, namespace: &str) -> CliError {
+    CliError::new(format!(
+        "{user} could become root on the nodes, because the namespace {namespace} has no Pod Security level"
+    ))
+    .hint(format!(
+        "nothing was changed; pass -n {namespace} with --pod-security baseline, or with --pod-security privileged to \
+         allow that"
+    ))
 }
 
 fn warn(user: &str, exposure: &Exposure) {
