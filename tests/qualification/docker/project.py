@@ -62,7 +62,7 @@ class Project(ABC):
 
     @abstractmethod
     def force_up(self) -> None:
-        """Updates the project, even if that replaces a file that a container changed."""
+        """Updates the project, even if that replaces a file that a container changed, or removes one from `/data`."""
 
     @abstractmethod
     def up_without_a_path(self) -> None:

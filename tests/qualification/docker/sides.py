@@ -99,7 +99,7 @@ class CopepodProject(Project):
         self.cli("apply", "-f", ".", *flags, *options)
 
     def force_up(self) -> None:
-        self.up("--force")
+        self.up("--force", f"--accept=loses-writes:{self.name}/app/data")
 
     def up_without_a_path(self) -> None:
         self.cli("apply", "--wait", f"--timeout={TIMEOUT_SECONDS}s")
@@ -113,7 +113,8 @@ class CopepodProject(Project):
     def down(self, volumes: bool = False) -> None:
         self.cli("delete", "-f", ".", "--ignore-not-found")
         if volumes:
-            self.cli("delete", "pvc", "--all")
+            for claim in self.cli("get", "pvc", "-o", "jsonpath={.items[*].metadata.name}").split():
+                self.cli("delete", "pvc", claim)
 
     def restart(self, service: str) -> None:
         self.cli("restart", service, f"--timeout={TIMEOUT_SECONDS}s")

@@ -108,7 +108,8 @@ class Site:
 
     def delete_namespace(self) -> None:
         """Tries again if the leader changes meanwhile."""
-        expect("", lambda: self.run(self.lab.copepod, "delete", "namespace", self.name, "--ignore-not-found"))
+        flags = ["--ignore-not-found", f"--accept=deletes-data:{self.name}"]
+        expect("", lambda: self.run(self.lab.copepod, "delete", "namespace", self.name, *flags))
 
 
 @dataclass(frozen=True)

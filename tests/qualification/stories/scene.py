@@ -252,7 +252,7 @@ class Scene:
     def add_user(self, user: str, role: str) -> str | None:
         """The token of a new user of the shop's namespace."""
         kubeconfig = self.files / f"{user}.kubeconfig"
-        added = self.admin("user", "add", user, "--role", role, "-n", "shop")
+        added = self.admin("user", "add", user, "--role", role, "-n", "shop", "--pod-security=privileged")
         login: list[str | Path] = [self.programs.tested, "--kubeconfig", kubeconfig, "login", added.output.strip()]
         if added.ok and self.shell.run(login, seconds=20).ok:
             return kubeconfig.read_text().partition("token:")[2].split()[0]

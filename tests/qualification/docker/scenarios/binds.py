@@ -115,7 +115,7 @@ def changed_read_only_files(project: Project) -> None:
 
     project.write("data/edited", "two")
     (project.directory / "data/deleted").unlink()
-    project.up()
+    project.force_up()
     project.sees("app", "ls -A /data; cat /data/edited", "edited two")
     replaced = Intentional("yes", "no", "A changed read-only copy restarts its service")
     project.observe("app keeps running", project.run_id("app") == before, replaced)

@@ -86,8 +86,9 @@ def add_users(team: Team) -> None:
         team.run(ADA, "create", "namespace", namespace)
 
     for user, roles in ((BEN, "admin,image-pusher"), (CI, "edit,image-pusher")):
-        team.run(ADA, "user", "add", user, "--role", roles, *IN_PRODUCTION, "--kubeconfig-out", team.kubeconfig(user))
-    team.run(ADA, "user", "add", BEN, "--role", "admin,image-pusher", *IN_STAGING)
+        access = ("--role", roles, *IN_PRODUCTION, "--pod-security=privileged")
+        team.run(ADA, "user", "add", user, *access, "--kubeconfig-out", team.kubeconfig(user))
+    team.run(ADA, "user", "add", BEN, "--role", "admin,image-pusher", *IN_STAGING, "--pod-security=privileged")
 
 
 def wait_for_address(team: Team, node: Machine) -> None:

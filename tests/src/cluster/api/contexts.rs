@@ -122,7 +122,7 @@ fn a_local_cluster_is_a_context_of_the_user_who_ran_sudo() {
 fn a_user_of_one_namespace_sees_the_name_of_the_cluster() {
     let cluster = LabCluster::up(1, 0);
     let home = Home::new();
-    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default"]);
+    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default", "--pod-security=privileged"]);
     let login = || format!("login {}", cluster.ok(&["user", "invite", "ada"]).trim());
 
     // The refused login does not use up its invitation.

@@ -47,11 +47,11 @@ fn a_directory_is_pruned_and_that_is_undone_under_another_leader() {
 
     let said = cluster.fails(&["undo", &first]);
     assert!(said.contains("data.key was changed by admin in transaction"), "{said}");
-    let unasked =
-        text(&cluster.command(&["undo", last(&history)]).stdin(std::process::Stdio::null()).output().unwrap());
-    assert!(unasked.contains("configmap/b would be created") && unasked.contains("--yes"), "{unasked}");
+    let unasked = text(&cluster.command(&["undo", "last"]).stdin(std::process::Stdio::null()).output().unwrap());
+    let flag = format!("--accept reverts:{}", last(&history));
+    assert!(unasked.contains("configmap/b would be created") && unasked.contains(&flag), "{unasked}");
     assert!(cluster.get(&["configmap", "b"]).is_null());
-    cluster.ok(&["undo", last(&history), "--yes"]);
+    cluster.ok(&["undo", last(&history)]);
     assert_eq!(["a", "b"].map(|name| cluster.get(&["configmap", name])["data"]["key"].clone()), ["one"; 2]);
 }
 

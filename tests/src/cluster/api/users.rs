@@ -59,7 +59,7 @@ fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
     as_admin("create namespace shop");
     as_admin("create configmap not-for-ada");
 
-    let invitation = as_admin("user add ada --role edit -n shop");
+    let invitation = as_admin("user add ada --role edit -n shop --pod-security privileged");
     as_ada(&format!("login {} --device laptop", invitation.trim()));
     assert!(cluster.fails(&["--kubeconfig", &path("again"), "login", invitation.trim()]).contains("has been used"));
     let (shared, guests) = (path("shared"), ["g1", "g2", "g3", "g4"]);
@@ -137,7 +137,14 @@ fn a_pod_security_level_confines_the_users_of_a_namespace() {
 
     cluster.ok(&words("create namespace shop"));
     assert!(!stderr_of("user add ada --role view -n shop").contains(WARNING));
-    assert!(stderr_of(&format!("user add ada --role edit -n shop --kubeconfig-out {ada}")).contains(WARNING));
+    let add = format!("user add ada --role edit -n shop --kubeconfig-out {ada}");
+    assert!(cluster.fails(&words(&add)).contains("--pod-security baseline"));
+    assert!(!cluster.ok(&words("user list")).contains("shop/edit"));
+
+    // A role that the user already has is a state, and gets a warning.
+    stderr_of(&format!("{add} --pod-security privileged"));
+    cluster.ok(&words("label namespace shop pod-security.kubernetes.io/enforce-"));
+    assert!(stderr_of("user add ada --role edit -n shop").contains(WARNING));
     assert!(stderr_of("user invite ada").contains(WARNING));
     assert!(stderr_of("user list").contains(WARNING));
 
@@ -184,7 +191,8 @@ fn the_kubeconfigs_of_users_fail_over() {
     let issued = directory.path().join("issued").display().to_string();
     let admin = cluster.directory().join("s1/admin.kubeconfig").display().to_string();
 
-    let invitation = cluster.ok(&words(&format!("--kubeconfig {admin} user add dev --role admin -n default")));
+    let add = "user add dev --role admin -n default --pod-security privileged";
+    let invitation = cluster.ok(&words(&format!("--kubeconfig {admin} {add}")));
     cluster.ok(&["--kubeconfig", &invited, "login", invitation.trim()]);
     cluster.ok(&["--kubeconfig", &admin, "user", "invite", "dev", "--kubeconfig-out", &issued]);
     cluster.ok(&["lab", "stop", "s1"]);

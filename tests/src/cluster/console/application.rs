@@ -54,7 +54,7 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     let cluster = LabCluster::up(1, 1);
     cluster.ok(&["create", "namespace", "team"]);
     let kubeconfig = cluster.directory().join("ada").display().to_string();
-    let invitation = cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "team"]);
+    let invitation = cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "team", "--pod-security=privileged"]);
     cluster.ok(&["--kubeconfig", &kubeconfig, "login", invitation.trim()]);
     let console = ConsoleProcess::start_with(&cluster, &["--kubeconfig", &kubeconfig]);
     let browser = Browser::start(cluster.directory().join("browser"));

@@ -191,7 +191,10 @@ fn a_team_has_its_own_receivers_and_silences_and_reaches_only_what_is_allowed() 
     let kubeconfig = cluster.directory().join("ada").display().to_string();
     let ada =
         |line: &str| text(&cluster.try_run(&[vec!["--kubeconfig", &kubeconfig], line.split(' ').collect()].concat()));
-    ada(&format!("login {}", cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "shop"]).trim()));
+    ada(&format!(
+        "login {}",
+        cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "shop", "--pod-security=privileged"]).trim()
+    ));
     let listener = listen_beside_server(&cluster);
     let add = format!("alerts add-receiver hook http://{}/", listener.local_addr().expect("bound"));
     let inbox = Inbox::at(listener);

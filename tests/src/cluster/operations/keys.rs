@@ -101,7 +101,8 @@ fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
 }
 
 fn reads_and_refusals_are_found_on_all_servers(cluster: &LabCluster, ann: &str) {
-    cluster.ok(&words(&format!("user add ann --role edit -n default --kubeconfig-out {ann}")));
+    cluster
+        .ok(&words(&format!("user add ann --role edit -n default --pod-security privileged --kubeconfig-out {ann}")));
     let as_ann = |server: &str, line: &str| {
         cluster.try_run(&words(&format!("--kubeconfig {ann} --server {} {line}", endpoint(cluster, server))))
     };

@@ -16,7 +16,18 @@ struct Member<'a> {
 impl<'a> Member<'a> {
     fn add(cluster: &'a LabCluster, name: &str, role: &str) -> Member<'a> {
         let kubeconfig = cluster.directory().join(name).display().to_string();
-        cluster.ok(&["user", "add", name, "--role", role, "-n", "shop", "--kubeconfig-out", &kubeconfig]);
+        cluster.ok(&[
+            "user",
+            "add",
+            name,
+            "--role",
+            role,
+            "-n",
+            "shop",
+            "--pod-security=privileged",
+            "--kubeconfig-out",
+            &kubeconfig,
+        ]);
         Member { cluster, kubeconfig }
     }
 

@@ -26,7 +26,7 @@ fn until_scale_warns(cluster: &LabCluster, flags: &str, name: &str, expected: &s
 /// Adds a user with a role in the default namespace, and returns the flags that select the user.
 fn log_in(cluster: &LabCluster, user: &str, role: &str) -> String {
     let flags = format!("--kubeconfig {} ", cluster.directory().join(user).display());
-    let invitation = cluster.ok(&["user", "add", user, "--role", role, "-n", "default"]);
+    let invitation = cluster.ok(&["user", "add", user, "--role", role, "-n", "default", "--pod-security=privileged"]);
     run(cluster, &format!("{flags}login {}", invitation.trim()));
 
     flags

@@ -191,7 +191,8 @@ fn eight_bad_releases_of_twenty_cost_no_request_and_leave_one_version() {
     // Behind the gateway alone, and with a volume that the old pod has to leave first.
     let web = "x-copepod: {host: web.example.org, port: 8000}, environment: {HOST: web.example.org}";
     let order = "deploy: {update_config: {order: stop-first}}";
-    shop.shell(&format!("echo 'services: {{web: {{{web}, {order}}}}}' >compose.override.yaml; {APPLY}"));
+    shop.shell(&format!("echo 'services: {{web: {{{web}, {order}}}}}' >compose.override.yaml"));
+    shop.shell("copepod -n shop apply -f compose.yaml -f compose.override.yaml --build");
     shop.until_serves("web.example.org", "version 20;");
     let pages = under_load(&shop, "web.example.org", || {
         shop.shell(&format!("echo 21 >VERSION; {APPLY}"));

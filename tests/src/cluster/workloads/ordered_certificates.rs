@@ -249,7 +249,18 @@ fn an_administrator_turns_it_on_and_a_user_retries_by_applying() {
 
     let [user, manifest, root] =
         ["ada", "web.json", "root.crt"].map(|name| cluster.directory().join(name).display().to_string());
-    cluster.ok(&["user", "add", "ada", "--role", "edit", "-n", "default", "--kubeconfig-out", &user]);
+    cluster.ok(&[
+        "user",
+        "add",
+        "ada",
+        "--role",
+        "edit",
+        "-n",
+        "default",
+        "--pod-security=privileged",
+        "--kubeconfig-out",
+        &user,
+    ]);
     fs::write(&manifest, ingress("web", "web.test").to_string()).expect("written");
     fs::write(&root, root_certificate()).expect("written");
     let apply_says = |expected: &str| {

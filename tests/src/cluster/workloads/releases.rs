@@ -14,7 +14,7 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, answer_on_terminal, busybox_root, fetch, run, text};
+use crate::cluster::harness::{BUSYBOX, HttpLoad, LabCluster, busybox_root, fetch, run, text};
 
 const DOCKERFILE: &str = r#"
 FROM scratch
@@ -361,7 +361,7 @@ fn the_wait_for_one_file_survives_another_file_but_not_a_rollback() {
 
 #[test]
 #[ignore = "needs root, cluster"]
-fn a_terminal_is_asked_before_local_settings_are_deployed_and_a_script_is_warned() {
+fn a_variable_of_the_shell_is_listed_and_a_new_override_file_is_refused() {
     let cluster = LabCluster::up(1, 1);
     let directory = cluster.directory().join("shop");
     let service = json!({
@@ -380,30 +380,29 @@ fn a_terminal_is_asked_before_local_settings_are_deployed_and_a_script_is_warned
         let secret = cluster.get(&["secret", "shop-web-env"]);
         (secret["data"].clone(), cluster.get(&["deployment", "web"])["spec"].clone())
     };
-    let before = versions();
-    let from_shell = || {
-        let mut command = cluster.command(&apply);
-        command.env("SHOP_MODE", "debug");
-        command
+    let run_with_mode = |arguments: &[&str]| {
+        let output = cluster.command(arguments).env("SHOP_MODE", "debug").stdin(Stdio::null()).output().expect("runs");
+        (output.status.success(), text(&output))
     };
-
-    let (status, screen) = answer_on_terminal(from_shell(), "no");
-    assert!(screen.contains("takes SHOP_MODE from this shell") && screen.contains("[y/N]"), "{screen}");
-    assert_eq!(status.code(), Some(1), "{screen}");
-    assert_eq!((n_releases(), versions()), (1, before));
-
     let has_variable = |name: &str, value: &str| {
         let output = cluster.try_run(&["exec", "deployment/web", "--", "sh", "-c", &format!("echo ${name}")]);
         text(&output).trim() == value
     };
-    let (status, screen) = answer_on_terminal(from_shell(), "yes");
-    assert!(status.success() && screen.contains("[y/N]"), "{screen}");
+
+    let (has_succeeded, said) = run_with_mode(&apply);
+    assert!(has_succeeded && said.contains("takes SHOP_MODE from this shell"), "{said}");
     cluster.until("the shell's variable is deployed", || has_variable("SHOP_MODE", "debug"));
 
-    let file = "services: {web: {environment: [TRACE=on]}}";
-    fs::write(directory.join("compose.override.yaml"), file).expect("written");
-    let scripted = from_shell().stdin(Stdio::null()).output().expect("runs");
-    let warnings = String::from_utf8_lossy(&scripted.stderr);
-    assert!(scripted.status.success() && warnings.contains("neither Git nor the live release has"), "{warnings}");
+    let before = versions();
+    let [main, second] = ["compose.yaml", "compose.override.yaml"].map(|name| format!("{}/{name}", apply[2]));
+    fs::write(&second, "services: {web: {environment: [TRACE=on]}}").expect("written");
+    let (has_succeeded, said) = run_with_mode(&apply);
+    assert!(!has_succeeded && said.contains("neither Git nor the live release has"), "{said}");
+    assert_eq!((n_releases(), versions()), (2, before));
+
+    for arguments in [&["apply", "-f", &main, "-f", &second, "--wait"][..], &apply] {
+        let (has_succeeded, said) = run_with_mode(arguments);
+        assert!(has_succeeded, "{said}");
+    }
     cluster.until("the override file is deployed", || has_variable("TRACE", "on"));
 }

@@ -160,18 +160,18 @@ fn a_lost_volume_has_three_ways_out(cluster: &LabCluster, tenant: &str) {
 fn deletions_name_their_volumes(cluster: &LabCluster, tenant: &str) {
     cluster.apply(&stateful_set(3));
     cluster.until_ready("a", 3);
-    let named = |output: String| -> Vec<String> {
-        let claims = output.split("the files of PVC default/").skip(1);
-        claims.filter_map(|rest| rest.split(' ').next().map(str::to_owned)).collect()
-    };
+    // The retention policy states that the files go with the set.
     let dry_run = output_for(cluster, tenant, "delete statefulset/a --dry-run");
-    assert_eq!(named(dry_run), ["data-a-0", "data-a-1", "data-a-2"]);
-    assert_eq!(named(output_for(cluster, tenant, "scale statefulset/a --replicas 2")), ["data-a-2"]);
-    // Until then, each forecast for this set names that volume.
+    assert!(dry_run.contains("would be deleted") && !dry_run.contains("--accept"), "{dry_run}");
+    output_for(cluster, tenant, "scale statefulset/a --replicas 2");
     cluster.until("the PVC is deleted", || !cluster.ok(&["get", "pvc"]).contains("data-a-2"));
-    assert_eq!(named(output_for(cluster, tenant, "delete pod/a-1")), [""; 0]);
-    let other_namespace = output_for(cluster, tenant, "delete -n kube-system pvc/x --dry-run");
-    assert!(other_namespace.contains("cannot list the volumes"), "{other_namespace}");
+
+    // Only an operand stands for its files.
+    let selected = output_for(cluster, tenant, "delete pvc --all");
+    assert!(selected.contains("--accept deletes-data:default/shop-data"), "{selected}");
+    assert!(cluster.items(&["pvc"]).iter().all(|claim| claim["metadata"]["deletionTimestamp"].is_null()));
+    let named = output_for(cluster, tenant, "delete pvc/shop-data --dry-run");
+    assert!(named.contains("this would delete") && !named.contains("--accept"), "{named}");
 
     let last_transaction = |object: &str| {
         let history = cluster.ok(&["history", object]);
@@ -186,8 +186,9 @@ fn deletions_name_their_volumes(cluster: &LabCluster, tenant: &str) {
     let data = directory(cluster, "shop-data");
     cluster.kubectl(&format!(r#"patch {volume} -p {{"spec":{{"persistentVolumeReclaimPolicy":"Retain"}}}}"#));
     let retained = last_transaction(&volume);
-    assert_eq!(named(output_for(cluster, tenant, "delete pvc/shop-data")), [""; 0]);
-    assert_eq!(named(cluster.ok(&["undo", &retained, "--dry-run"])), ["shop-data"]);
+    let deleted = output_for(cluster, tenant, "delete pvc/shop-data");
+    assert!(deleted.contains("shop-data deleted") && !deleted.contains("this will"), "{deleted}");
+    assert!(cluster.fails(&["undo", &retained, "--dry-run"]).contains("--accept deletes-data:"));
     cluster.ok(&["undo", &last_transaction("pvc/shop-data"), "--yes"]);
     cluster.until("it is bound again", || cluster.get(&["pvc", "shop-data"])["status"]["phase"] == "Bound");
     assert!(directory(cluster, "shop-data") == data && data.join("writers").exists());

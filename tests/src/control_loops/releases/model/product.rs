@@ -185,8 +185,18 @@ impl Product {
     }
 
     fn apply(&mut self, intent: &DeployIntent, checkout: &ProjectCheckout, fault: Option<Fault>) -> Result<(), String> {
-        let plan = self.client().decide(|facts| plan(intent, checkout, facts))?;
-        let warnings = plan.variables.local_inputs.join("\n");
+        // A deployer whose override file is refused passes it with -f.
+        let mut outcome = self.client().decide(|facts| plan(intent, checkout, facts));
+        let refusal = outcome.as_ref().err().filter(|error| error.contains(OVERRIDE)).cloned();
+        if refusal.is_some() {
+            let mut compose = checkout.compose.clone();
+            compose[0].implicit_overrides.clear();
+            let explicit = ProjectCheckout { paths: checkout.paths.clone(), compose, manifests: Vec::new() };
+            outcome = self.client().decide(|facts| plan(intent, &explicit, facts));
+        }
+
+        let plan = outcome?;
+        let warnings = plan.variables.local_inputs.join("\n") + refusal.map_or("", |_| OVERRIDE);
         self.announced = ["TAG", "REGION", "TOKEN", "MODE", OVERRIDE].into();
         self.announced.retain(|name| warnings.contains(name));
 
