@@ -77,6 +77,10 @@ impl Target {
         Target { kind, namespace, name, is_record: false, is_operand: false }
     }
 
+    fn is_volume(&self) -> bool {
+        [PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(&self.kind.resource())
+    }
+
     fn api<'a>(&self, client: &'a Client) -> Api<'a> {
         client.api_of(self.kind, &*self.namespace)
     }
@@ -110,9 +114,6 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     for loss in &losses {
         eprintln!("this {} {}", if delete.dry_run { "would" } else { "will" }, plain(&loss.effect));
     }
-    if !losses.is_empty() {
-        eprintln!("nodes keep the files of local volumes for a day if they have room; see `copepod volume list`");
-    }
     if waits {
         for target in targets.iter().filter(|target| !target.is_record) {
             let waiting = wait_until_gone(client, target);
@@ -128,8 +129,12 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
 /// Accepts the loss of the files of each PVC and PV that is an operand, and returns those losses. Only the server knows
 /// whether the files are deleted, and to which PVC a PV belongs.
 async fn specify_volumes(client: &Client, targets: &[Target]) -> CliResult<Vec<Hazard>> {
-    let is_volume = |it: &&Target| [PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(&it.kind.resource());
-    let mut losses = requests::hazards(client, targets.iter().filter(|it| it.is_operand).filter(is_volume)).await?;
+    let volumes = Vec::from_iter(targets.iter().filter(|target| target.is_operand && target.is_volume()));
+    if volumes.is_empty() || client.limits().await?.is_none() {
+        return Ok(Vec::new());
+    }
+
+    let mut losses = requests::hazards(client, volumes).await?;
     losses.retain(|hazard| hazard.id.is_of(HazardKind::DeletesData));
 
     losses.iter().for_each(|loss| client.consent().specify(loss.id.clone()));

@@ -64,11 +64,12 @@ pub(super) async fn send(client: &Client, delete: &Delete, targets: &[Target]) -
 }
 
 /// Returns the hazards of deleting each target separately. The deletion itself reports any refusal.
-pub(super) async fn hazards(client: &Client, targets: impl Iterator<Item = &Target>) -> CliResult<Vec<Hazard>> {
+pub(super) async fn hazards(client: &Client, targets: impl IntoIterator<Item = &Target>) -> CliResult<Vec<Hazard>> {
     let preview = client.without_warnings().previewing();
-    let options = DeleteParams { dry_run: true, ..DeleteParams::background() };
     for target in targets {
-        drop(target.api(&preview).delete(&target.name, &options).await?);
+        let txn =
+            json!({"manager": MANAGER, "purpose": TxnPurpose::Delete, "objects": [deletion(target)], "dryRun": true});
+        drop(preview.transact_encoded(txn.to_string()).await?);
     }
     Ok(preview.consent().unaccepted())
 }
@@ -79,7 +80,8 @@ fn is_skipped(target: &Target, status: &Status) -> bool {
 
 /// Returns the refusal of each target, if any. Returns `None`, with nothing changed, if they need separate requests.
 async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> CliResult<Option<Vec<Option<Status>>>> {
-    if targets.len() == 1 {
+    // A server takes a plain deletion of a volume for the consent that only an operand gives.
+    if matches!(targets, [only] if only.is_operand || !only.is_volume()) {
         return Ok(None);
     }
     let Some(limits) = client.limits().await? else {
@@ -134,7 +136,7 @@ async fn send_together(client: &Client, delete: &Delete, targets: &[Target]) -> 
 
 /// Has all deletions reviewed before the first is made.
 async fn prepare_separate_requests(client: &Client, targets: &[Target], reason: &str) -> CliResult {
-    let found = with_progress(|| "checking the deletions".to_owned(), hazards(client, targets.iter())).await?;
+    let found = with_progress(|| "checking the deletions".to_owned(), hazards(client, targets)).await?;
     client.obtain_consent(found).await?;
 
     eprintln!("warning: the objects are deleted one by one, and each needs its own undo: {reason}");
