@@ -1,13 +1,14 @@
 //! The client that a server starts to change a Compose project for its console.
 //!
-//! The arguments are the server's address and CA certificates. Standard input has a line with the user's token, and then
-//! the change. Standard output gets the result as JSON, or an error message if the exit status is 1.
+//! The arguments are the server's address, its CA certificates, and the query that accepts hazards. Standard input has a
+//! line with the user's token, and then the change. Standard output gets the result, or a `Status` if the exit status is 1.
 
 use std::{ffi::OsString, fs, io, process::ExitCode};
 
+use copepod_api::{StatusResult, hazards::Acceptance};
 use copepod_client::{
     connection::Client,
-    deploy::changes::ProjectChange,
+    deploy::changes::{ProjectChange, status_of},
     error::{CliError, CliResult, ErrorContext},
 };
 use nix::{
@@ -26,20 +27,20 @@ const MEMORY_BYTES_MAX: u64 = 256 << 20;
 const CPU_SECONDS_MAX: u64 = 20;
 
 pub fn main(arguments: &[OsString]) -> ExitCode {
-    match run(arguments) {
+    match run(arguments).unwrap_or_else(|error| Err(status_of(error))) {
         Ok(answer) => {
             println!("{answer}");
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            println!("{}\n{}", error.message, error.hint.unwrap_or_default());
+        Err(status) => {
+            println!("{}", status.to_value());
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(arguments: &[OsString]) -> CliResult<Value> {
-    let [address, authority_pem] = arguments else {
+fn run(arguments: &[OsString]) -> CliResult<StatusResult<Value>> {
+    let [address, authority_pem, query] = arguments else {
         return Err(CliError::new("only servers run this command").hint("use `copepod env` or `copepod apply`"));
     };
     confine().context("failed to restrict the Compose converter")?;
@@ -50,7 +51,8 @@ fn run(arguments: &[OsString]) -> CliResult<Value> {
 
     let client = Client::with_token(&address.to_string_lossy(), &authority_pem.to_string_lossy(), Some(token))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
-    runtime.block_on(change.carry_out(&client.keeping_connections()))
+    let acceptance = Acceptance::of_query(query.to_str()).unwrap_or_default();
+    Ok(runtime.block_on(change.answer(&client.keeping_connections(), acceptance)))
 }
 
 /// Limits this process and gives up root, before it reads anything that a user has written.

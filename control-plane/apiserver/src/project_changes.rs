@@ -13,7 +13,7 @@ use std::{
 
 use axum::{extract::Request, response::Response};
 use copepod_access::{AccessRequest, RequestAttributes};
-use copepod_api::{Status, StatusResult, User};
+use copepod_api::{Status, StatusResult, User, hazards::Acceptance};
 use http::{Method, header::AUTHORIZATION};
 use tokio::{io::AsyncWriteExt, process::Command};
 
@@ -49,14 +49,19 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let change = front.bodies.read(user, &parts.headers, body).await?;
     let _turn = front.project_changes.take(user).await?;
 
-    let Ok(output) = tokio::time::timeout(CLIENT_TIMEOUT, run_client(server, &token, &change.bytes)).await else {
+    let acceptance = Acceptance::of_query(parts.uri.query()).unwrap_or_default();
+    let running = run_client(server, &token, &acceptance, &change.bytes);
+    let Ok(output) = tokio::time::timeout(CLIENT_TIMEOUT, running).await else {
         return Err(interrupted(&format!("it took longer than {} s", CLIENT_TIMEOUT.as_secs())));
     };
     let output = output.map_err(|error| Status::internal(format!("failed to run the Compose converter: {error}")))?;
 
     match output.status.code() {
         Some(0) => Ok(response::json(200, output.stdout, Encoding::Json)),
-        Some(1) => Err(Status::new(422, "UnprocessableEntity", String::from_utf8_lossy(&output.stdout).trim())),
+        Some(1) => {
+            let refusal = serde_json::from_slice(&output.stdout).ok().and_then(Status::from_value);
+            Err(refusal.unwrap_or_else(|| Status::internal("the Compose converter failed without a reason")))
+        }
         _ => Err(interrupted(&format!("it may have reached its memory or CPU limit ({})", output.status))),
     }
 }
@@ -76,14 +81,19 @@ fn callers_token(request: &Request) -> StatusResult<String> {
     }
 }
 
-async fn run_client(server: &SelfConnection, token: &str, change: &[u8]) -> io::Result<Output> {
+async fn run_client(
+    server: &SelfConnection,
+    token: &str,
+    acceptance: &Acceptance,
+    change: &[u8],
+) -> io::Result<Output> {
     let mut address = server.listen;
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
 
     let mut client = Command::new("/proc/self/exe")
-        .args([PROJECT_CHANGE_COMMAND.to_owned(), address.to_string(), (server.authority_pem)()])
+        .args([PROJECT_CHANGE_COMMAND.to_owned(), address.to_string(), (server.authority_pem)(), acceptance.to_query()])
         .env_clear()
         // By default the allocator reserves more than the client's memory limit.
         .env("MIMALLOC_ARENA_RESERVE", "32M")

@@ -1,13 +1,14 @@
 // Changes, each with its plan shown first: what would come of it, down to the nodes of pods.
 //
 // The plan is made by the server, on a copy of its state (`copepod plan` asks the same). No other Kubernetes has it;
-// there the change is checked by a dry run.
+// there the change is only checked by the dry run, which also reports the hazards.
 
 import { ApiError, get, jsonPatch, mergePatch, parsePath, pathOf, pause, post, remove } from "./api.js";
 import { withCode } from "./commands.js";
 import { hunks } from "./diff.js";
 import { h } from "./dom.js";
 import { pinnedImages, plural, shortDigests, singular, yaml } from "./format.js";
+import { hazardItem, hazardsOf, requireAccepted, withHazards } from "./hazards.js";
 import { labelOf, place } from "./place.js";
 
 const REVISION = "deployment.kubernetes.io/revision";
@@ -40,25 +41,21 @@ export function planLines(forecast) {
   return lines;
 }
 
-async function plan(requests) {
-  const objects = requests.map(({ path, ...action }) => ({ ...parsePath(path), ...action }));
+async function plan({ path, ...action }) {
   try {
-    const forecast = await post("/copepod/v1/plan", { objects, manager: "copepod-console" });
+    const forecast = await post("/copepod/v1/plan", { objects: [{ ...parsePath(path), ...action }], manager: "copepod-console" });
     return [...planLines(forecast), ...(forecast.lossWarnings ?? []).map(warningLine)];
   } catch (error) {
-    // 422 is a refusal, which the dry run gives in full.
     if (![403, 404, 422].includes(error.code)) throw error;
+    return ["The server would accept this change.", "It does not preview the effects."];
   }
-  for (const { path, mergePatch: merge, jsonPatch: patch } of requests) {
-    if (merge) await mergePatch(`${path}?dryRun=All`, merge);
-    if (patch) await jsonPatch(`${path}?dryRun=All`, patch);
-    if (requests.length === 1 && !merge && !patch) await remove(`${path}?dryRun=All`);
-  }
-  return ["The server would accept this change.", "It does not preview the effects."];
 }
 
-// Deleting one of these deletes data or other objects, so its name has to be typed.
-const HOLDERS = ["namespaces", "persistentvolumeclaims", "persistentvolumes", "customresourcedefinitions"];
+// The parts of a dialog for one request. `send(query, accepted)` sends it, and `forecast()` returns the lines of its plan.
+const oneRequest = (send, forecast) => ({
+  preview: (accepted) => send("?dryRun=All", accepted).then(forecast),
+  run: (accepted) => send("", accepted),
+});
 
 // The values of fields before and after. Of a text with several lines, the parts that differ.
 export function fieldLines(fields = []) {
@@ -73,14 +70,6 @@ export function fieldLines(fields = []) {
   });
 }
 
-// The volumes whose files would be deleted.
-async function lostVolumes(objects) {
-  if (!objects.some((object) => object.delete)) return [];
-  const { volumes = [], hidden = 0 } = await post("/copepod/v1/deleted-volumes", { objects, manager: "copepod-console" }).catch(() => ({}));
-  const lines = volumes.map(({ name, claim, size }) => `the files of volume ${claim ?? name} (${size}) would be deleted for good`);
-  return [...lines, hidden && `the files of ${plural(hidden, "other volume")} would be deleted for good`].filter(Boolean).map((line) => h("span.bad", line));
-}
-
 const APPLY = "/copepod/v1/apply";
 
 // What servers keep about a release follows from it, and is no news in a plan.
@@ -92,7 +81,7 @@ function resultLines({ results = [], release, warnings = [], lossWarnings = [], 
   const changes = shown.flatMap((result) => {
     const name = `${labelOf(result)}${result.namespace ? ` in ${result.namespace}` : ""}`;
     const line = result.change === "unchanged" ? `${name} is unchanged` : `${name} would be ${result.change.replace("configured", "changed")}`;
-    return [h("b", line), ...fieldLines(result.fields), ...[...(result.warnings ?? []), ...(result.remounts ?? [])].map(warningLine)];
+    return [h("b", line), ...fieldLines(result.fields), ...(result.warnings ?? []).map(warningLine)];
   });
   const summary = release && (release.isNew ? `this would be release ${release.number}` : `release ${release.number} would stay as it is`);
   return [summary, ...[...warnings, ...lossWarnings].map(warningLine), ...variables, ...changes, ...downtime.map(downtimeLine)].filter(Boolean);
@@ -104,48 +93,44 @@ const warningLine = (warning) => h("span.warning", withCode(`warning: ${warning}
 // {objects, purpose}, or null while `fields` are not filled in.
 export function transact({ title, text = "", verb, fields = [], prepare, then = null, isEdit = false, isDangerous = false, endpoint = APPLY }) {
   let txn;
-  const send = (request, dryRun) => post(endpoint, { ...request, dryRun }).catch((error) => {
+  const send = (request, dryRun, accepted) => post(endpoint, { ...request, dryRun }, accepted).catch((error) => {
+    if (hazardsOf(error).length) throw error;
     const refusals = (error.status?.details?.causes ?? []).filter(({ field }) => /^requests\[\d+\]$/.test(field));
     const lines = refusals.map(({ field, message }) => [request.objects?.[field.slice(9, -1)]].filter(Boolean).map(labelOf).concat(JSON.parse(message).message).join(": "));
     // Kubernetes' sentence for a patch that does not fit. The API has no reason for that.
     const isOvertaken = isEdit && error.code === 422 && error.message.includes("the server rejected our request due to an error in our request");
     throw new Error(isOvertaken ? "Somebody else has changed the same fields since you began. Copy your text, discard it, and edit again." : lines.join("\n") || error.message);
   });
-  const preview = async (confirm) => {
+  const preview = async (accepted) => {
     const prepared = await prepare();
     if (!prepared) return null;
     const request = (txn = endpoint === APPLY ? { manager: "copepod-console", purpose: { apply: "in the console" }, ...prepared } : prepared);
-    if (endpoint !== APPLY) return resultLines(await send(request, true));
+    if (endpoint !== APPLY) return resultLines(await send(request, true, accepted));
     if (!request.objects.length && !request.release) throw new Error("nothing would change");
-    const answer = await send(request, true);
+    const answer = await send(request, true, accepted);
     const forecast = await post("/copepod/v1/plan", request).catch(() => null);
     const isNamed = (change) => answer.results.some((result) => ["plural", "namespace", "name"].every((field) => result[field] === change[field])) && change.plural !== "pods";
     const effects = forecast?.changes.filter((change) => !isNamed(change) && !(request.release && isRecord(change))) ?? [];
-    confirm(request.objects.find((object) => object.delete && HOLDERS.includes(object.plural))?.name);
-    return [...resultLines(answer), ...(effects.length ? planLines({ ...forecast, changes: effects }) : []), ...(await lostVolumes(request.objects))];
+    return [...resultLines(answer), ...(effects.length ? planLines({ ...forecast, changes: effects }) : [])];
   };
-  const run = async () => {
-    const answer = await send(txn, false);
+  const run = async (accepted) => {
+    const answer = await send(txn, false, accepted);
     then?.(txn, answer);
   };
   dialog({ title, text, fields, preview, run, verb: () => verb, isDangerous });
 }
 
-// Opens a dialog. `plans()` are the requests to forecast, and `run(say)` carries them out. Instead of `plans`, `preview(confirm)`
-// may give the lines of the plan, or null if there is nothing to plan yet; it calls `confirm(name)` if a name has to be typed.
-export function dialog({ title, text = "", fields = [], plans = null, preview = async (_confirm) => plan(await plans()), run, verb, isDangerous = false }) {
-  const [wanted, typed] = [h("b"), h("input", { name: "confirmation", autocomplete: "off" })];
-  const confirmation = h("label.confirmation", { hidden: true }, "Type ", wanted, " to confirm ", typed);
-  const confirm = (name = "") => {
-    wanted.textContent = name;
-    confirmation.hidden = !name;
-  };
+// Opens a dialog. `preview(accepted)` returns the lines of the plan, or null if there is nothing to plan yet, and
+// `run(accepted, say, isOpen)` makes the change. Both pass the IDs of accepted hazards on to their requests.
+export function dialog({ title, text = "", fields = [], preview, run, verb, isDangerous = false }) {
+  const hazardList = h("ul.hazards", { "aria-label": "Hazards", "aria-live": "polite" });
+  const checkboxes = () => [...hazardList.querySelectorAll("input")];
   let isPlanned = false;
-  const enable = () => (go.disabled = !isPlanned || typed.value.trim() !== wanted.textContent);
+  const enable = () => (go.disabled = !isPlanned || checkboxes().some(({ checked }) => !checked));
   const outcome = h("ul.plan", { "aria-live": "polite" });
   const go = h("button.primary", { type: "submit", class: isDangerous ? "danger" : "" }, verb());
   const cancel = h("button", { type: "button", onclick: () => element.close() }, "Cancel");
-  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, h("h3", `Plan for the cluster ${place.cluster}`), outcome, confirmation, h("div.buttons", cancel, go));
+  const form = h("form", { method: "dialog" }, h("h2", title), text && h("p.dim", text), ...fields, hazardList, h("h3", `Plan for the cluster ${place.cluster}`), outcome, h("div.buttons", cancel, go));
   const element = h("dialog", { class: "action", "aria-label": title }, form);
   const say = (lines, isError) => {
     outcome.replaceChildren(...lines.map((line) => h("li", { class: isError ? "bad" : "" }, typeof line === "string" ? withCode(line) : line)));
@@ -158,19 +143,22 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
     go.textContent = verb();
     outcome.classList.add("waiting");
     try {
-      const lines = await preview(confirm);
+      const { hazards, lines } = await withHazards(preview);
       if (own !== turn) return;
+      hazardList.replaceChildren(...hazards.map(hazardItem));
       say(lines ?? [h("span.dim", "The plan appears as you type.")]);
       isPlanned = Boolean(lines);
       enable();
     } catch (error) {
-      if (own === turn) say([error.message], true);
+      if (own !== turn) return;
+      hazardList.replaceChildren();
+      say([error.message], true);
     }
-    if (own === turn) outcome.classList.remove("waiting");
+    outcome.classList.remove("waiting");
   };
   let typing;
   form.addEventListener("input", ({ target }) => {
-    if (target === typed) return enable();
+    if (hazardList.contains(target)) return enable();
     // A plan that is under way is for what was typed before.
     turn++;
     isPlanned = false;
@@ -183,12 +171,21 @@ export function dialog({ title, text = "", fields = [], plans = null, preview = 
     if (go.disabled) return;
     isPlanned = false;
     enable();
+    const own = turn;
     try {
-      await run(say, () => element.open);
+      await run(checkboxes().map(({ value }) => value), say, () => element.open);
       element.close();
     } catch (error) {
-      say([error.message], true);
-      cancel.textContent = "Close";
+      // The cluster may have changed since the dry run.
+      const arisen = hazardsOf(error);
+      if (!arisen.length) {
+        say([error.message], true);
+        cancel.textContent = "Close";
+      } else if (own === turn) {
+        hazardList.append(...arisen.map(hazardItem));
+        isPlanned = true;
+        enable();
+      }
     }
   });
   element.addEventListener("close", () => element.remove());
@@ -201,11 +198,11 @@ export function scale(path, object) {
   const now = object.spec.replicas ?? 1;
   const number = h("input", { type: "number", min: 0, max: 100000, required: true, value: now, name: "replicas", autofocus: true });
   const wanted = () => Math.max(0, Math.floor(Number(number.value) || 0));
+  const patch = () => ({ spec: { replicas: wanted() } });
   dialog({
     title: `Scale ${object.metadata.name}`,
     fields: [h("label", "Replicas ", number, h("span.dim", ` now ${now}`))],
-    plans: () => [{ path, mergePatch: { spec: { replicas: wanted() } } }],
-    run: () => mergePatch(`${path}/scale`, { spec: { replicas: wanted() } }),
+    ...oneRequest((query, accepted) => mergePatch(`${path}/scale${query}`, patch(), accepted), () => plan({ path, mergePatch: patch() })),
     verb: () => `Scale to ${wanted()}`,
   });
 }
@@ -216,8 +213,7 @@ export function restart(path, object) {
   dialog({
     title: `Restart ${object.metadata.name}`,
     text: "All pods are replaced with a rolling update.",
-    plans: () => [{ path, mergePatch: patch }],
-    run: () => mergePatch(path, patch),
+    ...oneRequest((query, accepted) => mergePatch(path + query, patch, accepted), () => plan({ path, mergePatch: patch })),
     verb: () => "Restart",
   });
 }
@@ -249,24 +245,24 @@ export function undo(path, object, { revision, set }) {
   dialog({
     title: `Roll back ${object.metadata.name} to revision ${revision}`,
     text: pinnedImages(template),
-    plans: () => [{ path, jsonPatch: patch }],
-    run: () => jsonPatch(path, patch, "copepod-rollback"),
+    ...oneRequest((query, accepted) => jsonPatch(path + query, patch, accepted, "copepod-rollback"), () => plan({ path, jsonPatch: patch })),
     verb: () => `Roll back to ${revision}`,
   });
 }
 
+const DELETED_FILES = "The files of its volume are deleted too, unless the reclaim policy is Retain. A node keeps the files of a local volume for a day if it has room, and Undo in History brings them back.";
+
 export function deleteObject(path, name, then) {
   dialog({
     title: `Delete ${name}`,
-    preview: async (confirm) => {
-      const object = parsePath(path);
-      confirm(HOLDERS.includes(object.plural) ? name : "");
+    text: parsePath(path).plural === "persistentvolumeclaims" ? DELETED_FILES : "",
+    preview: async (accepted) => {
+      await remove(`${path}?dryRun=All`, accepted);
       // A finalizer keeps the object in the forecast.
-      const lines = (await plan([{ path, delete: {} }])).map((line) => (line === "nothing would change" ? `${labelOf(object)} would be deleted once nothing holds it` : line));
-      return [...lines, ...(await lostVolumes([{ ...object, delete: {} }]))];
+      return (await plan({ path, delete: {} })).map((line) => (line === "nothing would change" ? `${labelOf(parsePath(path))} would be deleted once nothing holds it` : line));
     },
-    run: async () => {
-      await remove(path);
+    run: async (accepted) => {
+      await remove(path, accepted);
       then?.();
     },
     verb: () => "Delete",
@@ -315,7 +311,7 @@ export function drain(path, node) {
   const losses = h("label.losses", { hidden: true });
   let request;
 
-  const preview = async () => {
+  const preview = async (accepted) => {
     const pods = await podsToEvict(node);
     const named = (chosen) => chosen.map((pod) => pod.metadata.name).join(", ");
     const alone = pods.filter((pod) => !pod.metadata.ownerReferences?.some((owner) => owner.controller));
@@ -337,6 +333,7 @@ export function drain(path, node) {
 
     const methods = status.workloads.map(({ workload: { kind, namespace, name }, method }) => [`${namespace}/${kind}/${name}`, method]);
     request = { ...options, announced: Object.fromEntries(methods) };
+    requireAccepted(forecast.hazards ?? [], accepted);
     return [...drainLines(status), ...planLines(forecast)];
   };
 
@@ -345,8 +342,8 @@ export function drain(path, node) {
     text: "The node is cordoned, and its pods move to other nodes within their PodDisruptionBudgets. DaemonSet pods stay.",
     fields: [losses],
     preview,
-    run: async (say, isOpen) => {
-      await mergePatch(path, drainPatch(request));
+    run: async (accepted, say, isOpen) => {
+      await mergePatch(path, drainPatch(request), accepted);
       await followDrain(path, say, isOpen);
     },
     verb: () => "Drain",

@@ -92,29 +92,32 @@ async function send(path, { headers = {}, isAnonymous = false, ...options } = {}
 
 export const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
+const withQuery = (path, query) => `${path}${path.includes("?") ? "&" : "?"}${query}`;
+
 // The server indents what it sends to browsers, which takes it five times as long.
-const plain = (path) => `${path}${path.includes("?") ? "&" : "?"}pretty=false`;
+const plain = (path) => withQuery(path, "pretty=false");
 
 export const get = async (path, options) => (await send(plain(path), options)).json();
 export const getText = async (path) => (await send(path)).text();
 export const getTable = (path, options) => get(path, { ...options, headers: { accept: TABLE } });
 
-async function write(method, path, type, body) {
+// The server reviews each write, and refuses it unless `accepted` has the IDs of all its hazards.
+async function write(method, path, type, body, accepted = []) {
   const options = { method, headers: { "content-type": type }, body: body && JSON.stringify(body) };
-  return (await send(path, options)).json();
+  return (await send(withQuery(path, `copepodAccept=${accepted.map(encodeURIComponent).join("&copepodAccept=")}`), options)).json();
 }
 
-export const post = (path, body) => write("POST", path, "application/json", body);
+export const post = (path, body, accepted) => write("POST", path, "application/json", body, accepted);
 // For signing in: the server refuses any request with a token that has expired.
 export const postAnonymously = async (path, body) => (await send(path, { method: "POST", isAnonymous: true, headers: { "content-type": "application/json" }, body: JSON.stringify(body) })).json();
 export const postText = async (path, body) => (await send(path, { method: "POST", headers: { "content-type": "application/yaml" }, body })).json();
 
 // `copepod apply` takes fields back from these managers without a conflict.
-const by = (manager, path) => `${path}${path.includes("?") ? "&" : "?"}fieldManager=${manager}`;
+const by = (manager, path) => withQuery(path, `fieldManager=${manager}`);
 
-export const mergePatch = (path, patch) => write("PATCH", by("copepod-console", path), "application/merge-patch+json", patch);
-export const jsonPatch = (path, patch, manager = "copepod-console") => write("PATCH", by(manager, path), "application/json-patch+json", patch);
-export const remove = (path) => write("DELETE", by("copepod-console", path), "application/json");
+export const mergePatch = (path, patch, accepted) => write("PATCH", by("copepod-console", path), "application/merge-patch+json", patch, accepted);
+export const jsonPatch = (path, patch, accepted, manager = "copepod-console") => write("PATCH", by(manager, path), "application/json-patch+json", patch, accepted);
+export const remove = (path, accepted) => write("DELETE", by("copepod-console", path), "application/json", undefined, accepted);
 
 // The pieces of a response that does not end, as bytes.
 export async function* stream(path, accept, signal) {

@@ -49,7 +49,7 @@ export function stopApplication({ title, workloads }) {
     return isScalable(own) && marked(String(own.object.spec.replicas ?? 1), { replicas: 0 });
   };
   const left = workloads.filter(({ kind }) => kind === "DaemonSet").map((own) => ` The DaemonSet ${own.name} keeps running; only the command line can stop it.`);
-  const text = `Its pods end and its cron jobs are suspended; Jobs that run are finished. Volumes and addresses stay, and visitors get an error.${left.join("")}`;
+  const text = `Its pods end and its cron jobs are suspended; Jobs that run are finished. Addresses stay, and visitors get an error. No volume is deleted unless you accept that here.${left.join("")}`;
   patchAll(workloads, patchOf, { title: `Stop ${title}`, text, verb: "Stop", isDangerous: true });
 }
 

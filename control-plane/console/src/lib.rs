@@ -49,6 +49,7 @@ const FILES: &[(&str, &[u8])] = files![
     "editor.js"
     "facts.js"
     "format.js"
+    "hazards.js"
     "health.js"
     "history.js"
     "icon.svg"

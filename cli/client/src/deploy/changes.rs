@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::transactions::ApplyResponse;
+use copepod_api::{Status, StatusResult, hazards::Acceptance, transactions::ApplyResponse};
 use copepod_project::{
     compose::variables::edit::VariableEdit,
     identity::{ProjectClues, ProjectUse, identify},
@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use super::gather;
 use crate::{
     connection::Client,
+    consent::{Consent, ConsentMode},
     deploy::{secret_fields, send::Transactions},
     error::{CliError, CliResult},
     manifests,
@@ -56,9 +57,24 @@ pub struct ChangeOutcome {
     pub downtime: Value,
 }
 
+/// Returns an error in the form in which the console expects it.
+pub fn status_of(error: CliError) -> Status {
+    let lines: Vec<String> = [error.message].into_iter().chain(error.hint).collect();
+    Status::new(422, "UnprocessableEntity", lines.join("\n"))
+}
+
 impl ProjectChange {
+    /// Makes the change, or refuses it with its hazards as a server does. Its author is in a browser, so it never asks.
+    pub async fn answer(self, client: &Client, acceptance: Acceptance) -> StatusResult<Value> {
+        let consent = Consent::of(Vec::from_iter(acceptance.0), ConsentMode::Refuse);
+        let outcome = self.carry_out(&client.with_consent(&consent)).await;
+
+        Acceptance::default().check(&consent.unaccepted())?;
+        outcome.map_err(status_of)
+    }
+
     /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
-    pub async fn carry_out(self, client: &Client) -> CliResult<Value> {
+    async fn carry_out(self, client: &Client) -> CliResult<Value> {
         let ProjectChange { namespace, project, dry_run, compose, variables } = self;
         let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
         let outcome = match (compose, variables) {

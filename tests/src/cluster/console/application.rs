@@ -114,6 +114,52 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
 }
 
 #[test]
+#[ignore = "needs root, cluster, chromium"]
+fn a_hazard_comes_first_and_needs_its_checkbox() {
+    let cluster = LabCluster::up(1, 1);
+    let console = ConsoleProcess::start(&cluster);
+    let browser = Browser::start(cluster.directory().join("browser"));
+    let paste = |text: &str, plan: &str| {
+        browser.click("header button", "Create");
+        browser.until_shown("Paste a Compose file");
+        browser.run(&format!("document.querySelector('.editor').value = {};", json!(text.replace("IMAGE", BUSYBOX))));
+        browser.click("button", "Review changes");
+        browser.until_shown(plan);
+    };
+    let hazards =
+        || browser.run("return [...document.querySelectorAll('dialog .hazards input')].map((own) => own.value);");
+    let accept = |id: &str, plan: &str, verb: &str| {
+        cluster.until("the hazard is shown", || hazards() == json!([id]));
+        browser.until_shown(plan);
+        let text = browser.text();
+        assert!(text.find("I accept that this will").unwrap() < text.find("Plan for the cluster").unwrap(), "{text}");
+        assert_eq!(browser.run("return document.querySelector('dialog button.primary').disabled;"), true);
+        browser.click("dialog .hazards input", "");
+        confirm(&browser, plan, verb);
+    };
+    let until_live = |release: &str| {
+        cluster.until("the release succeeds", || cluster.get(&["release", release])["status"]["phase"] == "Succeeded");
+    };
+
+    browser.open(&console.link);
+    paste(DATABASE, "this would be release 1");
+    assert_eq!(hazards(), json!([]));
+    confirm(&browser, "this would be release 1", "Apply");
+    until_live("wiki-1");
+
+    // `copepod console` converts this file, and must pass the hazard on to the page.
+    paste(&DATABASE.replace("[\"data:", "[\"files:").replace("{data:", "{files:"), "this would be release 2");
+    accept("detaches-data:default/wiki-data", "this would be release 2", "Apply");
+    until_live("wiki-2");
+
+    browser.open(&console.page("/apis/apps/v1/namespaces/default/deployments/db"));
+    browser.click("button:not([hidden])", "Scale");
+    browser.write("dialog [name=replicas]", "2");
+    accept("second-writer:default/wiki-files", "deployment/db would be changed", "Scale to 2");
+    assert_eq!(cluster.get(&["deployment", "db"])["spec"]["replicas"], 2);
+}
+
+#[test]
 #[ignore = "needs root, cluster, chromium, kubectl"]
 fn a_team_changes_a_variable_and_finds_the_fault_in_the_console_of_a_server() {
     let cluster = LabCluster::up(1, 1);

@@ -77,6 +77,15 @@ const [{ faultAmong }, { isCompose }] = await Promise.all(["why.js", "operations
 const fault = (...causes) => faultAmong(causes.map((cause) => ({ cause })))?.cause ?? "none";
 is("faults", [fault("Remark"), fault("Remark", "Waiting"), fault("Waiting", "Suspended"), fault("Suspended", "NotServed")], ["none", "Waiting", "none", "NotServed"]);
 is("Compose files", ["name: a\nservices:\n  web: {}", "kind: ConfigMap\ndata:\n  a: |\n    services: 1"].map(isCompose), [true, false]);
+const { withHazards } = await load("hazards.js");
+const refusal = (id) => ({ status: { reason: "HazardsNotAccepted", details: { causes: [{ reason: "Hazard", field: id, message: "harm" }, { reason: "HazardFix", field: id, message: "fix" }] } } });
+const dryRun = async (accepted) => {
+  const open = ["a:1", "b:2"].find((id) => !accepted.includes(id));
+  if (open) throw refusal(open);
+  return ["plan"];
+};
+is("hazards", await withHazards(dryRun), { hazards: ["a:1", "b:2"].map((id) => ({ id, effects: ["harm"], fixes: ["fix"] })), lines: ["plan"] });
+is("a refusal that stays", await withHazards(() => Promise.reject(refusal("a:1"))).catch(() => "failed"), "failed");
 const pinned = { "digest.copepod.io/web": `pushed-1a2b3c4d@sha256:${"0123456789abcdef".repeat(4)}` };
 const containers = [{ name: "web", image: "web:1" }, { name: "db", image: "db:1" }];
 is("pins", format.pinnedImages({ metadata: { annotations: pinned }, spec: { containers } }), "web:1@sha256:0123456789ab, db:1");

@@ -1,6 +1,7 @@
 //! Changes of a Compose project that the page asks for: a variable, or a pasted file. They are converted here, so
 //! they also work with a client certificate.
 
+use copepod_api::{StatusResult, hazards::Acceptance};
 use futures::{StreamExt, channel::mpsc};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -9,14 +10,14 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::{ConsoleResponse, json_response, refusal};
-use crate::{connection::Client, deploy::changes::ProjectChange, error::CliResult};
+use crate::{connection::Client, deploy::changes::ProjectChange};
 
 pub const PATH: &str = "/console/projects";
 
 /// The cluster keeps the file with its release, in objects of about this size.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-type Order = (ProjectChange, oneshot::Sender<CliResult<Value>>);
+type Order = (ProjectChange, Acceptance, oneshot::Sender<StatusResult<Value>>);
 
 /// Hands changes to the task of the command, because a conversion cannot move between threads.
 pub struct ProjectChanges(mpsc::UnboundedSender<Order>);
@@ -26,9 +27,9 @@ impl ProjectChanges {
     pub fn new(client: &Client) -> (ProjectChanges, impl Future<Output = ()>) {
         let (sender, mut orders) = mpsc::unbounded::<Order>();
         let work = async move {
-            while let Some((change, outcome)) = orders.next().await {
+            while let Some((change, acceptance, outcome)) = orders.next().await {
                 // The page may have been closed.
-                let _ = outcome.send(change.carry_out(client).await);
+                let _ = outcome.send(change.answer(client, acceptance).await);
             }
         };
         (ProjectChanges(sender), work)
@@ -38,6 +39,7 @@ impl ProjectChanges {
         if request.method() != Method::POST {
             return refusal(StatusCode::METHOD_NOT_ALLOWED, "expected a POST request");
         }
+        let acceptance = Acceptance::of_query(request.uri().query()).unwrap_or_default();
         let Ok(body) = Limited::new(request.into_body(), BODY_BYTES_MAX).collect().await else {
             return refusal(StatusCode::PAYLOAD_TOO_LARGE, "the text is larger than 1 MiB; use `copepod apply -f`");
         };
@@ -46,13 +48,10 @@ impl ProjectChanges {
             Err(error) => return refusal(StatusCode::BAD_REQUEST, &format!("invalid request: {error}")),
         };
         let (sender, outcome) = oneshot::channel();
-        let _ = self.0.unbounded_send((change, sender));
+        let _ = self.0.unbounded_send((change, acceptance, sender));
         match outcome.await {
             Ok(Ok(answer)) => json_response(StatusCode::OK, &answer),
-            Ok(Err(error)) => {
-                let lines: Vec<String> = [error.message].into_iter().chain(error.hint).collect();
-                refusal(StatusCode::UNPROCESSABLE_ENTITY, &lines.join("\n"))
-            }
+            Ok(Err(status)) => json_response(StatusCode::UNPROCESSABLE_ENTITY, &status.to_value()),
             Err(_) => refusal(StatusCode::SERVICE_UNAVAILABLE, "`copepod console` is stopping"),
         }
     }
