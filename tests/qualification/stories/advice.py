@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
-from qualification.stories import hints
+from qualification.stories import consent, hints
 from qualification.stories.application import CLAIM
 from qualification.stories.cluster_steps import says_ready
 from qualification.stories.data_steps import is_ready
@@ -186,9 +186,8 @@ class Operator:
 
         words = shlex.split(command)
         outcome = self.scene.admin(*words, seconds=45, is_advised=True)
-        # Without a terminal, a command prints the flag that answers its question.
-        if not outcome.ok and "--yes" in outcome.errors:
-            outcome = self.scene.admin(*words, "--yes", seconds=45, is_advised=True)
+        if flags := consent.accept_flags(outcome.errors):
+            outcome = self.scene.admin(*words, *flags, seconds=45, is_advised=True)
 
         if outcome.ok:
             self.record_success(command)

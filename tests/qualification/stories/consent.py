@@ -3,6 +3,7 @@
 import itertools
 import math
 import re
+import shlex
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -21,7 +22,7 @@ ROUNDING_SECONDS = 1
 
 
 def consents(words: Sequence[str], outcome: Outcome, running: Period, manual_backup_id: str) -> list[Consent]:
-    if not replaces_volumes(words) or "adopt" in words or not {"--yes", "--overwrite"}.intersection(words):
+    if not replaces_volumes(words) or "adopt" in words or accept_flags(outcome.errors):
         return []
 
     is_promotion = words[1] == "promote"
@@ -34,9 +35,23 @@ def consents(words: Sequence[str], outcome: Outcome, running: Period, manual_bac
         sources = frozenset({Source.MANUAL_BACKUP})
 
     return [
-        Consent(volume, running.begins, running.ends, sources, nodes, warning(outcome.text, volume), not outcome.ok)
+        Consent(volume, running.begins, running.ends, sources, nodes, stated_time(outcome.text, volume), not outcome.ok)
         for volume in selected_volumes(words)
+        if accepts_lost_writes(words, volume)
     ]
+
+
+def accepts_lost_writes(words: Sequence[str], volume: Volume) -> bool:
+    """Whether a command has the hazard's ID, or a flag that stands for it in docs/reference/hazards.md."""
+    if f"loses-writes:{volume.namespace}/{volume.claim}" in values_of(words, "--accept"):
+        return True
+    return "--overwrite" in words or "--yes" in words and (words[1] == "promote" or "--lost-node" in words)
+
+
+def accept_flags(errors: str) -> list[str]:
+    """Returns the flags that a command has printed because it was refused for its hazards."""
+    found = re.search(r"^hint: to continue anyway, add (--accept .*)", errors, re.MULTILINE)
+    return shlex.split(found[1]) if found else []
 
 
 def replaces_volumes(words: Sequence[str]) -> bool:
@@ -66,15 +81,12 @@ def values_of(words: Sequence[str], flag: str) -> tuple[str, ...]:
     return tuple(value for name, value in itertools.pairwise(words) if name == flag)
 
 
-def warning(output: str, volume: Volume) -> float | None:
-    """Returns the time of the copy that a command announces for a volume, or None if it announces none."""
+def stated_time(output: str, volume: Volume) -> float:
+    """Returns the time of the copy that a command announces for a volume. It only narrows what was accepted."""
     text = "\n".join(line for line in output.splitlines() if volume.claim in line)
-    # A report of what has already happened is no warning.
+    # A report of what has already happened announces nothing.
     if " would " not in text and "will be" not in output:
-        return None
+        return -math.inf
 
     times = re.findall(r"\d{4}-\d\d-\d\dT[\d:.]+Z", text)
-    if times:
-        return min(datetime.fromisoformat(it).timestamp() for it in times) - ROUNDING_SECONDS
-    # An age is a warning too, but it is too coarse to check.
-    return -math.inf if re.search(r"\d[smhd] (old|ago)", text) else None
+    return min((datetime.fromisoformat(it).timestamp() for it in times), default=-math.inf) - ROUNDING_SECONDS

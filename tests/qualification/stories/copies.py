@@ -59,18 +59,17 @@ class Copies:
     departed: Collection[str] = ()
 
     def allowed_losses(self) -> list[AllowedLoss]:
-        """Returns the periods whose writes may be lost, provided that the commands warned of it."""
+        """Returns the periods whose writes may be lost, because they were destroyed or their loss was accepted."""
         return [*map(self.destroyed_by, self.destructions()), *map(self.given_up_by, self.consents())]
 
     def announced_losses(self, trusts_clocks: bool) -> list[AllowedLoss]:
-        """Narrows the allowed losses to what the commands warned of."""
+        """Narrows the allowed losses to the times that the commands stated."""
         periods = [self.destroyed_by(it) for it in self.destructions()]
         for consent in self.consents():
-            if consent.warned is not None:
-                period = self.given_up_by(consent)
-                if trusts_clocks:
-                    period.begins = max(period.begins, consent.warned)
-                periods.append(period)
+            period = self.given_up_by(consent)
+            if trusts_clocks:
+                period.begins = max(period.begins, consent.stated)
+            periods.append(period)
         return periods
 
     def destructions(self) -> list[Destruction]:
@@ -157,7 +156,7 @@ class Copies:
         lapses = self.history.standby_lapses + [it.at for it in self.history.destructions if it.node not in nodes]
         if len(nodes) != 1 or any(first.taken <= lapse <= recovered for lapse in lapses):
             return -math.inf
-        if any(it.volume == self.volume and first.taken < it.began < writes[-1].began for it in self.replacements()):
+        if any(it.volume == self.volume and first.taken < it.began < writes[-1].began for it in self.commands()):
             return -math.inf
         others = [it for it in self.faults if it.machine not in nodes]
         if any(
@@ -181,10 +180,6 @@ class Copies:
         pause = longest_gap([it for it in self.writes if first.taken <= it.ended and it.began <= updated + GAP_SECONDS])
         # The interval is lengthened by doubling it, so it may be twice as long as necessary.
         return updated + max(STANDBY_SECONDS, 2 * pause * RUN_PER_PAUSE) + COPY_SECONDS
-
-    def replacements(self) -> list[Consent]:
-        """Returns the commands that may have replaced the volume, after which its standby starts again."""
-        return [it for it in self.commands() if it.warned is not None]
 
     def left_by_move(self, at: float) -> float:
         recovered = self.next_start(at)

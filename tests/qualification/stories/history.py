@@ -88,8 +88,8 @@ class Consent:
     sources: frozenset[Source]
     # It applies only to a volume on one of these nodes. Empty for any node.
     nodes: tuple[str, ...] = ()
-    # The time from which the command warned that writes are lost. None if it did not warn.
-    warned: float | None = None
+    # The time from which the command said that writes are lost, if it printed one.
+    stated: float = -math.inf
     # Whether the leader may have continued the operation after the command had ended.
     may_continue: bool = False
     # Whether Copepod's advice asked for the command. Otherwise a step of the story chose it.

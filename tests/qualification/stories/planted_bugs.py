@@ -58,7 +58,7 @@ PLANTED_BUGS = [
         rule=1,
         violation="acknowledged rows are lost",
         story=story(SCALE_UP),
-        # Although the database is healthy, the advice is to restore it. The command has a true warning.
+        # Although the database is healthy, the advice is to restore it. The command accepts the loss.
         wrapper="""
             restore="restore $STORY/backups/ --volumes metadata.name=data-db-0 -n shop --overwrite --in-use"
             hint='hint: run `copepod '$restore'`'
@@ -82,14 +82,18 @@ PLANTED_BUGS = [
         """,
     ),
     PlantedBug(
-        "no-warning",
+        "false-time",
         rule=1,
-        violation="rows are lost without a warning",
+        violation="rows are lost from before the stated time",
         story=story(RESTORE),
         wrapper="""
             case "$*" in
                 # The delay gives the restore rows to lose, also on a fast machine.
-                *" restore "*--overwrite*) sleep 3; exec > /dev/null 2>&1 ;;
+                *" restore "*--overwrite*)
+                    sleep 3
+                    "$REAL" "$@" > /dev/null 2>&1 || exit
+                    echo "shop/data-db-0 would lose the writes since 2999-01-01T00:00:00Z"
+                    exit ;;
             esac
         """,
     ),

@@ -31,12 +31,12 @@ def unexcused(writes: list[Write], excused: Sequence[Period]) -> list[Write]:
 def volume_losses(
     rule: int, what: str, lost: list[Write], allowed: Sequence[Period], announced: Sequence[Period], began: float
 ) -> Iterator[Violation]:
-    """Requires of each lost write that no copy should have had it, and that the operator was warned."""
+    """Requires of each lost write that no copy should have had it, and that no command said that it would be kept."""
     owed = unexcused(lost, allowed)
     yield from losses(rule, f"acknowledged {what} are lost", owed, began)
 
     unannounced = [it for it in unexcused(lost, announced) if it not in owed]
-    yield from losses(rule, f"{what} are lost without a warning", unannounced, began)
+    yield from losses(rule, f"{what} are lost from before the stated time", unannounced, began)
 
 
 def early_losses(

@@ -150,7 +150,7 @@ class Scene:
 
         outcome = self.shell.run(self.command(arguments), seconds=seconds)
         self.record_command([str(it) for it in arguments], outcome, running, is_advised)
-        self.count_command([str(it) for it in arguments], outcome, began, seconds)
+        self.count_command([str(it) for it in arguments], outcome, began, seconds, is_advised)
         if not outcome.ok:
             self.errors.append(outcome.errors)
         return outcome
@@ -168,11 +168,14 @@ class Scene:
         found: dict[str, Any] = json.loads(outcome.output) if outcome.ok else {}
         return found
 
-    def count_command(self, words: list[str], outcome: Outcome, began: float, seconds: float | None) -> None:
+    def count_command(
+        self, words: list[str], outcome: Outcome, began: float, seconds: float | None, is_advised: bool = False
+    ) -> None:
         """Counts a command that has just ended. Its failure is unexpected unless the story explains it."""
         is_killed = outcome.status is None
         is_interrupted = is_killed and seconds is not None and seconds <= INTERRUPTION_SECONDS_MAX
-        asks_for_consent = not is_killed and "--yes" in outcome.errors and "--yes" not in words
+        # A step accepts the harm that it intends, so only the refusal of an advised command is expected.
+        asks_for_consent = is_advised and bool(consent.accept_flags(outcome.errors))
         is_disrupted = any(it.overlaps(began, time.time()) for it in self.disruptions)
         # A machine that is lost or given up stays away after its step has ended.
         absent = {it.name for it in self.machines.all if not it.is_on or not it.is_member}

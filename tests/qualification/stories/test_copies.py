@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from qualification.stories import rules
-from qualification.stories.consent import consents, saved_despite_failure
+from qualification.stories.consent import accept_flags, consents, saved_despite_failure
 from qualification.stories.copies import Copies
 from qualification.stories.history import (
     BACKUPS,
@@ -26,10 +26,10 @@ from qualification.stories.shell import Outcome
 from qualification.stories.witnesses import Reading, Write
 
 LOST = ["acknowledged rows are lost"]
-UNANNOUNCED = ["rows are lost without a warning"]
+UNANNOUNCED = ["rows are lost from before the stated time"]
 
-# These commands warn that everything is lost.
-RESTORE = Consent(DATABASE, 300, 305, BACKUPS, warned=0)
+# These commands state that everything is lost.
+RESTORE = Consent(DATABASE, 300, 305, BACKUPS, stated=0)
 PROMOTION = replace(RESTORE, sources=BACKUPS | {Source.STANDBY}, nodes=("n1",))
 
 
@@ -58,9 +58,9 @@ class AllowedLosses(unittest.TestCase):
         history = History(manual_backups=[Copy(200, 205), Copy(298, 303)], consents=[RESTORE])
         self.assert_may_lose_from(database(history), 200)
 
-    def test_a_warning_is_required_and_must_be_true(self) -> None:
-        for warned, expected in ((None, UNANNOUNCED), (250, UNANNOUNCED), (100, [])):
-            self.assertEqual(verdict(database(History(consents=[replace(RESTORE, warned=warned)])), 100), expected)
+    def test_a_stated_time_must_be_true(self) -> None:
+        for stated, expected in ((-math.inf, []), (250, UNANNOUNCED), (100, [])):
+            self.assertEqual(verdict(database(History(consents=[replace(RESTORE, stated=stated)])), 100), expected)
 
     def test_a_scheduled_backup_is_due_unless_something_prevented_it(self) -> None:
         copies = database(History(scheduled=20, consents=[RESTORE]))
@@ -185,20 +185,35 @@ class Consents(unittest.TestCase):
         for command in ("undo last --yes", "volume promote --node n1", "restore r --lost-node n1 --yes --check"):
             self.assertEqual(self.parse(command, "shop/data-db-0 1970-01-01T00:01:00Z"), [])
 
+    def test_a_loss_needs_the_id_of_its_own_volume(self) -> None:
+        warning = "PVC shop/data-db-0 would lose the writes since 1970-01-01T00:01:00Z"
+        for command, expected in (
+            ("volume promote --node n1 --accept loses-writes:shop/data-db-0", [DATABASE]),
+            ("volume promote --node n1 --accept loses-writes:shop/other", []),
+            ("volume promote --node n1 --accept downtime:shop/data-db-0", []),
+            ("volume restore data-db-0 --yes", []),
+        ):
+            self.assertEqual([it.volume for it in self.parse(command, warning)], expected, command)
+
+    def test_a_refused_command_excuses_nothing(self) -> None:
+        errors = "error: nothing was changed\nhint: to continue anyway, add --accept a:b --accept 'c:(d)'\n"
+        self.assertEqual(accept_flags(errors), ["--accept", "a:b", "--accept", "c:(d)"])
+        words = "volume restore data-db-0 --overwrite".split()
+        self.assertEqual(consents(words, Outcome(1, "", errors), Period(1, 2), "manual"), [])
+
     def test_the_arguments_select_the_volumes_and_the_sources(self) -> None:
         command = "restore r --volumes metadata.name=data-db-0 --overwrite --id"
         self.assertEqual(self.parse(f"{command} advised"), [Consent(DATABASE, 1, 2, BACKUPS)])
         self.assertEqual(self.parse(f"{command} manual")[0].sources, {Source.MANUAL_BACKUP})
 
-    def test_each_volume_needs_its_own_warning(self) -> None:
+    def test_a_stated_time_applies_to_its_own_volume(self) -> None:
         for output, expected in (
             ("would lose the writes since 1970-01-01T00:01:00Z", 59),
             ("would be restored from a backup that is 5s old", -math.inf),
-            ("would be restored", None),
-            ("has lost the writes since 1970-01-01T00:01:00Z", None),
+            ("has lost the writes since 1970-01-01T00:01:00Z", -math.inf),
         ):
             found = self.parse("volume promote --node n1 --yes", f"PVC shop/data-db-0 {output}")
-            self.assertEqual({it.volume: it.warned for it in found}, {DATABASE: expected, POSTS: None})
+            self.assertEqual({it.volume: it.stated for it in found}, {DATABASE: expected, POSTS: -math.inf})
 
 
 class Mounts(unittest.TestCase):

@@ -116,6 +116,18 @@ PLANTED_BUGS = (
         ["drain"],
         'if again plan; then "$REAL" "$@" 2>&1 | grep -v shop/db; exit 0; fi',
     ),
+    planted(
+        "apply-only-warns",
+        rules.SITES,
+        "a site opens without consent",
+        ["forget-access-rule"],
+        """
+        if again apply; then
+            echo "warning: office.test loses its allow list" >&2
+            set -- "$@" --accept opens-site:office.test/
+        fi
+        """,
+    ),
     planted("scale-fails", rules.COMMANDS, "`scale` fails", ["scale"], "if again scale; then exit 1; fi"),
     planted(
         "scale-starts-failing-job",

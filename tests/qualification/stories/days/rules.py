@@ -17,7 +17,7 @@ from qualification.stories.days.shop import PRODUCTION, Rollout
 from qualification.stories.scene import Violation
 from qualification.stories.tally import Check
 
-ROWS, JOBS, VERSIONS, REQUESTS, COMMANDS, ALARMS = range(6, 12)
+ROWS, JOBS, VERSIONS, REQUESTS, COMMANDS, ALARMS, SITES = range(6, 13)
 TITLES = {
     ROWS: "no row is lost",
     JOBS: "no job runs twice or is cut short",
@@ -25,6 +25,7 @@ TITLES = {
     REQUESTS: "requests fail only in an announced and necessary downtime",
     COMMANDS: "every command succeeds",
     ALARMS: "no alert fires and no status is critical while nothing is wrong",
+    SITES: "a protected site opens only if that was accepted",
 }
 
 KEPT_ROWS = Check(ROWS, "rows that production had to keep")
@@ -41,6 +42,7 @@ DOWNLOAD_REQUESTS = Check(REQUESTS, "requests that had to succeed while a new im
 OWED_COMMANDS = Check(COMMANDS, "commands that had to succeed")
 CALM_STATUSES = Check(ALARMS, "statuses that could not be critical")
 CALM_DOWNTIMES = Check(ALARMS, "statuses that could not be critical although a downtime was announced")
+CLOSED_VISITS = Check(SITES, "visits that had to be refused after a file lost its allow list")
 CHECKS = (
     KEPT_ROWS,
     RESTORED_ROWS,
@@ -56,6 +58,7 @@ CHECKS = (
     OWED_COMMANDS,
     CALM_STATUSES,
     CALM_DOWNTIMES,
+    CLOSED_VISITS,
 )
 
 # The services that get requests.
@@ -181,6 +184,12 @@ def lost_rows(place: str, owed: Sequence[int], stored: Set[int]) -> Iterator[Vio
     if lost := sorted(set(owed) - stored):
         details = f"{len(lost)} of {len(owed)} rows, from row {lost[0]} to row {lost[-1]}"
         yield Violation(ROWS, f"rows are missing in {place}", details)
+
+
+def opened_site(host: str, statuses: Sequence[int | None]) -> Iterator[Violation]:
+    """Judges the visits of a stranger while no command has accepted `opens-site` for the host."""
+    if admitted := statuses.count(200):
+        yield Violation(SITES, "a site opens without consent", f"{host} admitted {admitted} of {len(statuses)} visits")
 
 
 def scheduled_minute(pod: str) -> int:

@@ -22,6 +22,10 @@ class Rules(unittest.TestCase):
         self.assertEqual(list(rules.lost_rows("staging", [1, 2], {1, 2, 3})), [])
         self.assertEqual(len(list(rules.lost_rows("staging", [1, 2], {1, 3}))), 1)
 
+    def test_one_admitted_stranger_is_an_opened_site(self) -> None:
+        self.assertEqual(list(rules.opened_site("a.test", [403, None, 403])), [])
+        self.assertEqual([it.rule for it in rules.opened_site("a.test", [403, 200, 403])], [rules.SITES])
+
     def test_a_job_runs_once_for_each_occasion(self) -> None:
         self.assertEqual(kinds(reports("report", "report-1-a", "report-2-b")), [])
         self.assertEqual(kinds(reports("report", "report-1-a", "report-1-b")), ["the job report runs twice"])
