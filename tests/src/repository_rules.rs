@@ -7,6 +7,7 @@ mod crates;
 mod dependencies;
 mod documents;
 mod gates;
+mod hazards;
 mod imports;
 mod rust_text;
 mod source_files;
