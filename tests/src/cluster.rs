@@ -8,6 +8,7 @@ mod console;
 pub(crate) mod faults;
 mod golden;
 mod harness;
+mod hazards;
 mod local_clusters;
 mod nodes;
 mod operations;
