@@ -8,7 +8,11 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Meta, Timestamp, time::format_seconds};
+use crate::{
+    Meta, Timestamp,
+    hazards::{Hazard, HazardKind},
+    time::format_seconds,
+};
 
 /// The annotation that holds a `DrainRequest` as JSON.
 pub const REQUEST_ANNOTATION: &str = "copepod.io/drain";
@@ -282,6 +286,15 @@ impl DrainedWorkload {
     pub fn id(&self) -> String {
         format!("{}/{}/{}", self.namespace, self.kind, self.name)
     }
+
+    pub fn downtime(&self, effect: String) -> Hazard {
+        Hazard::new(HazardKind::Downtime, format_args!("{}/{}", self.namespace, self.name), effect)
+    }
+
+    /// The hazard of a drain that stops the workload. A pod without a controller has none, because it needs `force`.
+    pub fn drain_hazard(&self, outcome: &str) -> Option<Hazard> {
+        (self.kind != "Pod").then(|| self.downtime(format!("stop {self}, which {outcome}")))
+    }
 }
 
 impl fmt::Display for DrainedWorkload {
@@ -293,6 +306,10 @@ impl fmt::Display for DrainedWorkload {
 impl WorkloadMove {
     pub fn is_finished(&self) -> bool {
         !matches!(self.state, MoveState::Queued | MoveState::Waiting | MoveState::Blocked)
+    }
+
+    pub fn hazard(&self) -> Option<Hazard> {
+        self.workload.drain_hazard(&self.message).filter(|_| self.is_outage())
     }
 
     /// Whether the workload stops for longer than a restart.

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::{
     Object, Timestamp,
     drain::{DrainRequest, DrainedWorkload, JOB_WAIT_SECONDS_MAX, MoveMethod},
+    hazards::Hazard,
     json::text_at,
 };
 
@@ -63,6 +64,8 @@ pub struct RebootPlan {
     /// Sentences about what the reboot of each node causes.
     pub effects: BTreeMap<String, Vec<String>>,
     pub warnings: Vec<String>,
+    #[serde(default)]
+    pub hazards: Vec<Hazard>,
 }
 
 /// A reboot of one or more machines, one at a time.

@@ -112,7 +112,7 @@ pub async fn install(args: InstallArgs, matches: &ArgMatches) -> CliResult {
 
     let Some(setting) = acme else { return Ok(()) };
     let client = Client::of(&EnvironmentFile::data_dir_of_server().join("admin.kubeconfig"))?;
-    let stored = letsencrypt::turn_on(&client, &setting, false).await;
+    let stored = letsencrypt::turn_on(&client, &setting).await;
     stored.map_err(|error| error.hint("the cluster is running; fix the cause, and run `copepod letsencrypt on EMAIL`"))
 }
 

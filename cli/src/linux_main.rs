@@ -98,7 +98,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
     global.server_directory = Some(EnvironmentFile::data_dir_of_server);
     match command {
         Command::Up(wanted) => lab::up(wanted).await,
-        Command::Down(args) => lab::down(args).await,
+        Command::Down(args) => lab::down(args, &global.consent).await,
         Command::Kubeconfig => lab::kubeconfig().await,
         Command::Lab(fault) => lab::fault(fault).await,
         Command::Server(server::ServerArgs { verb: Some(verb), .. }) => server::verb(verb, &global).await,
@@ -120,7 +120,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> CliResult {
         Command::Report(args) => machine_report::run(args, &global).await,
         Command::Install(wanted) => install::install(wanted, matches).await,
         Command::Uninstall(asked) if asked.ssh.is_some() => remote_uninstall::run(asked, &global).await,
-        Command::Uninstall(asked) => install::uninstall(asked).await,
+        Command::Uninstall(asked) => install::uninstall(asked, &global.consent).await,
         Command::Bench(bench) => {
             fd_limit::raise_limit();
             bench::run(bench).await

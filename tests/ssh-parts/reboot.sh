@@ -35,7 +35,7 @@ done
 make_leader m1
 wait_until "m2 needs a reboot" prints '^m2 .* required' copepod get nodes -o wide
 is_refused copepod reboot --all
-has_said "orders is down until m1 is back" "pass --yes"
+has_said "orders is down until m1 is back" "--accept downtime:node/m1"
 
 : > visiting
 write_rows > rows &

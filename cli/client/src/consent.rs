@@ -125,6 +125,14 @@ impl Consent {
         }
     }
 
+    /// Asks a person about a hazard that is the very purpose of the command. A script is not refused.
+    pub async fn let_person_decline(&self, hazard: Hazard, place: String) -> CliResult {
+        if !is_typed() {
+            self.specify(hazard.id.clone());
+        }
+        self.obtain(vec![hazard], async { place }).await
+    }
+
     /// Ends a command that has succeeded so far. It reports the hazards of a preview, and each unused `--accept`.
     pub fn finish(&self) -> CliResult {
         let state = lock(&self.state);
@@ -166,6 +174,12 @@ impl Consent {
 /// Returns whether a person would see a question and answer it.
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Returns whether a person has typed the command. A script that was started at a terminal still has its input, but
+/// usually not its output.
+pub fn is_typed() -> bool {
+    is_interactive() && std::io::stdout().is_terminal()
 }
 
 /// Asks a question whose default answer is no. Apart from hazards, only the terms of a service are asked about.

@@ -6,13 +6,14 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::IsTerminal,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use copepod_api::hazards::{Hazard, HazardKind};
 use copepod_client::{
-    connection::{Client, streams::terminal},
+    connection::Client,
+    consent::Consent,
     error::{CliError, CliResult, ErrorContext},
     machines::remote_uninstall::Uninstall,
     os::{host_name, paths},
@@ -34,14 +35,19 @@ use crate::{
     settings::{self, DaemonRole, EnvironmentFile},
 };
 
-pub async fn uninstall(asked: Uninstall) -> CliResult {
+pub async fn uninstall(asked: Uninstall, consent: &Consent) -> CliResult {
     if !nix::unistd::geteuid().is_root() {
         return Err(CliError::new("uninstalling requires root").hint(crate::os::privileges::sudo_hint()));
     }
     let here = Installation::find()?;
     let data: Vec<&PathBuf> = here.data().into_iter().filter(|directory| directory.exists()).collect();
-    if !asked.keep_data && !asked.yes && !data.is_empty() {
-        confirm(&here, &data).await?;
+    if asked.yes {
+        consent.imply(&[HazardKind::DeletesData]);
+    }
+    if !asked.keep_data && !data.is_empty() {
+        let effect = format!("delete all server and node data on this machine, including volumes: {}", shown(&data));
+        let hazard = Hazard::new(HazardKind::DeletesData, format!("node/{}", here.node), effect);
+        consent.obtain(vec![hazard.with_fix("to keep the data, pass --keep-data")], here.place()).await?;
     }
     for unit in Unit::ALL {
         if has_systemd() && unit.is_there() {
@@ -209,6 +215,14 @@ impl Installation {
         Ok(())
     }
 
+    /// Only a server has a kubeconfig with which to ask for the cluster's name.
+    async fn place(&self) -> String {
+        match Client::of(&self.server.join("admin.kubeconfig")) {
+            Ok(client) => format!("cluster {}", client.cluster().await),
+            Err(_) => format!("node {}", self.node),
+        }
+    }
+
     fn tell(&self) {
         println!("Copepod is uninstalled from this machine");
         let kept: Vec<&PathBuf> = self.data().into_iter().filter(|directory| directory.exists()).collect();
@@ -227,24 +241,6 @@ impl Installation {
 
 fn shown(directories: &[&PathBuf]) -> String {
     directories.iter().map(|directory| directory.display().to_string()).collect::<Vec<_>>().join(", ")
-}
-
-async fn confirm(here: &Installation, data: &[&PathBuf]) -> CliResult {
-    let what = format!("this deletes all server and node data on this machine, including pod volumes: {}", shown(data));
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::new(what).hint("pass --yes to confirm, or --keep-data to keep the data"));
-    }
-
-    // Only a server has a kubeconfig with which to ask for the cluster's name.
-    let cluster = match Client::of(&here.server.join("admin.kubeconfig")) {
-        Ok(client) => client.cluster().await.to_string(),
-        Err(_) => format!("of the node {}", here.node),
-    };
-    eprintln!("{what}");
-    if terminal::confirm(cluster, "Delete it?")? {
-        return Ok(());
-    }
-    Err(CliError::new("nothing was changed").hint("pass --keep-data to uninstall but keep the data"))
 }
 
 /// The data directory of a daemon that only the default configuration file configures.

@@ -1,16 +1,13 @@
 //! `copepod down`: removes everything that `up` and its cluster have created.
 
-use std::{
-    fs,
-    io::{self, IsTerminal},
-    path::Path,
-    time::Duration,
-};
+use std::{fs, path::Path, time::Duration};
 
 use clap::Args;
+use copepod_api::hazards::{Hazard, HazardKind};
 use copepod_client::{
-    connection::{Client, local_context, streams::terminal},
-    error::{CliError, CliResult, ErrorContext},
+    connection::{Client, local_context},
+    consent::{self, Consent},
+    error::{CliResult, ErrorContext},
     os::paths,
 };
 use copepod_linux::cgroup_mount;
@@ -34,14 +31,18 @@ pub struct DownArgs {
     yes: bool,
 }
 
-pub async fn down(args: DownArgs) -> CliResult {
+pub async fn down(args: DownArgs, consent: &Consent) -> CliResult {
+    if args.yes {
+        consent.imply(&[HazardKind::DeletesData]);
+    }
+
     let lab = Lab::checked_for_use()?;
     let did_exist = if lab.is_simulated {
-        remove(&lab, args).await?
+        remove(&lab, consent).await?
     } else if lab.may_exist() {
         lab.check_owner()?;
         let purpose = "remove the local cluster's containers, network and files";
-        privileges::answer_as_root(purpose, remove(&lab, args)).await?
+        privileges::answer_as_root(purpose, remove(&lab, consent)).await?
     } else {
         false
     };
@@ -51,7 +52,7 @@ pub async fn down(args: DownArgs) -> CliResult {
 
 /// Runs as the user who typed the command, after the cluster was removed, and prints the final message.
 fn finish_as_caller(lab: &Lab, did_exist: bool) -> CliResult {
-    if let Err(error) = local_context::remove(&lab.name, !is_interactive()) {
+    if let Err(error) = local_context::remove(&lab.name, !consent::is_typed()) {
         eprintln!("warning: the cluster's context is still in your kubeconfig: {}", error.message);
     }
 
@@ -64,24 +65,18 @@ fn finish_as_caller(lab: &Lab, did_exist: bool) -> CliResult {
     Ok(())
 }
 
-/// A script that was started at a terminal still has its input, but usually not its output.
-fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
-}
-
 /// Removes the lab, and returns whether it existed.
-async fn remove(lab: &Lab, args: DownArgs) -> CliResult<bool> {
+async fn remove(lab: &Lab, consent: &Consent) -> CliResult<bool> {
     let Some(ledger) = Ledger::read(lab)? else { return Ok(false) };
     let volumes = volumes(lab, &ledger).await;
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
-    if is_interactive()
-        && !args.yes
-        && !volumes.is_empty()
-        && !terminal::confirm(&lab.name, "delete the cluster and its volumes?")?
-    {
-        return Err(CliError::new("nothing was deleted")
-            .hint("`copepod backup s3://BUCKET/PREFIX --password-file FILE --volumes all` saves the volumes"));
+    if !volumes.is_empty() {
+        let hazard = Hazard::new(HazardKind::DeletesData, &lab.name, "delete the cluster and its volumes").with_fix(
+            "to save the volumes, first run `copepod backup s3://BUCKET/PREFIX --password-file FILE --volumes all`",
+        );
+        consent.let_person_decline(hazard, format!("cluster {}", lab.name)).await?;
     }
+
     // Agents first: they would start containers again.
     let members = ledger.members(lab);
     for member in members.iter().rev() {

@@ -3,11 +3,12 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Object, Op, Precondition, Request, Resource, Timestamp, User,
-    drain::{self, DrainFailure, DrainRequest, DrainState, DrainStatus, MoveState},
+    drain::{self, DrainFailure, DrainRequest, DrainState, DrainStatus, MoveState, WorkloadMove},
+    hazards::{Hazard, HazardKind},
     json::set_field,
     k8s_openapi::api::core::v1::{Node, Pod},
     resource::{NODES, PODS},
@@ -80,6 +81,29 @@ pub fn report_shortages(status: &mut DrainStatus, shortages: &[MemoryShortfall],
             entry.message = format!("moves to {}, which runs out of memory", shortage.node);
         }
     }
+}
+
+/// Returns the hazards of drains that were played from `before`.
+pub fn hazards<'a>(
+    before: &View,
+    moves: impl Iterator<Item = &'a WorkloadMove>,
+    preempted: &BTreeSet<Key>,
+    shortages: &[MemoryShortfall],
+    may_read: &dyn Fn(&Key) -> bool,
+) -> Vec<Hazard> {
+    let mut hazards: Vec<Hazard> = moves.filter_map(WorkloadMove::hazard).collect();
+    for pod in preempted.iter().filter_map(|key| before.object(key)) {
+        let (workload, namespace) = (workload::of_pod(before, pod), pod.key.namespace());
+        hazards.push(if may_read(&pod.key) {
+            workload.downtime(format!("preempt a pod of {workload}"))
+        } else {
+            Hazard::new(HazardKind::Downtime, namespace, format!("preempt a pod in the namespace {namespace}"))
+        });
+    }
+    for MemoryShortfall { node, .. } in shortages {
+        hazards.push(Hazard::new(HazardKind::Downtime, format!("node/{node}"), format!("run {node} out of memory")));
+    }
+    hazards
 }
 
 /// A fork cannot call webhooks. They have admitted the pods that run, so they are assumed to admit their replacements.

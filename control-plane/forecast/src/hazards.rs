@@ -3,6 +3,7 @@
 //! Each rule compares the cluster before and after the requests. It returns at once unless a request concerns it, so
 //! that an ordinary deploy pays nothing.
 
+mod nodes;
 mod sites;
 
 use std::collections::BTreeSet;
@@ -26,6 +27,8 @@ const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
     sites::opened,
 
     // Nodes.
+    nodes::of_drains,
+    nodes::of_deletions,
 ];
 
 /// What a rule sees of a write.

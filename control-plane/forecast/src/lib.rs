@@ -26,6 +26,7 @@ use std::{
 use copepod_api::{
     Key, Object, Request, StatusResult, Timestamp,
     drain::DrainStatus,
+    hazards::Hazard,
     pushed_images::{PUSHED_IMAGES, PushedImage},
     releases,
 };
@@ -65,6 +66,18 @@ pub struct Forecast {
     pub preempted: BTreeSet<Key>,
     /// The workloads that would have no ready pod while their pods are replaced. A drain has those in its status.
     pub downtime: BTreeSet<Key>,
+}
+
+impl Forecast {
+    /// Returns the hazards of the drains that the requests start on `view`.
+    pub fn drain_hazards(&self, view: &View, may_read: &dyn Fn(&Key) -> bool) -> Vec<Hazard> {
+        if self.drains.is_empty() {
+            return Vec::new();
+        }
+
+        let moves = self.drains.values().flat_map(|status| &status.workloads);
+        drains::hazards(view, moves, &self.preempted, &self.checks.shortages, may_read)
+    }
 }
 
 /// Carries out requests on a fork of `view`, and simulates what follows from them for as long as `goes_on` says so.

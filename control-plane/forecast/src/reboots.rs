@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use copepod_api::{
     Key, Request, Status, StatusResult, Timestamp, User,
     drain::{DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, describe_job_wait},
+    hazards::Hazard,
     k8s_openapi::api::core::v1::Node,
     reboots::{RebootPlan, RebootRequest},
     resource::NODES,
     time::{SignedDuration, format_seconds},
 };
 use copepod_controllers::nodes::{
-    drain::jobs,
+    drain::{jobs, workload},
     reboot::{dns_wait, release_patch},
 };
 use copepod_problems::MemoryShortfall;
@@ -30,9 +31,11 @@ const STAYS_CORDONED: &str = "the node stays cordoned, so pods that fit only the
 const NOT_FORECAST: &str = "the simulation has reached its time limit; the drain waits if a workload finds no room";
 
 /// The result of draining one node.
+#[derive(Default)]
 struct Turn {
     lines: Vec<String>,
     shortages: Vec<MemoryShortfall>,
+    hazards: Vec<Hazard>,
 }
 
 /// Forecasts what the reboots do to workloads. Fails if a node cannot be drained.
@@ -51,13 +54,14 @@ pub fn plan_reboot(
 
     let checker = OutageChecker::new(view, servers);
     let mut effects = BTreeMap::new();
+    let mut all_hazards = Vec::new();
     for node in request.nodes.clone() {
         let n_arrived =
             fork.view.pods_on(&node).filter(|pod| view.object(&pod.key).is_none_or(|old| old.node != pod.node)).count();
-        let Turn { mut lines, shortages } = if request.skips_drain {
+        let Turn { mut lines, shortages, hazards } = if request.skips_drain {
             let wait = describe_job_wait(request.job_wait_seconds(), None);
             let jobs = jobs::running(view).into_iter().map(|job| format!("{job} {wait}"));
-            Turn { lines: jobs.chain([ONLY_NODE.to_owned()]).collect(), shortages: Vec::new() }
+            Turn { lines: jobs.chain([ONLY_NODE.to_owned()]).collect(), ..Turn::default() }
         } else {
             play_turn(&mut fork, &node, &mut request, measured_memory, goes_on)?
         };
@@ -73,11 +77,10 @@ pub fn plan_reboot(
         let names = std::slice::from_ref(&node);
         lines.extend(checker.check(names, shortages).planned_lines(names, now));
         effects.insert(node, lines);
+        all_hazards.extend(hazards);
     }
 
-    let preempted = fork.preempted.iter().filter(|pod| view.object(pod).is_some());
-    let warnings = preempted.map(|pod| format!("pod {} is preempted by a pod with a higher priority", pod.name));
-    Ok(RebootPlan { request, effects, warnings: warnings.collect() })
+    Ok(RebootPlan { request, effects, warnings: Vec::new(), hazards: all_hazards })
 }
 
 /// Drains and releases one node. Returns the effects, and announces their methods in the request.
@@ -88,7 +91,7 @@ fn play_turn(
     measured_memory: &MeasuredMemory,
     goes_on: &dyn Fn() -> bool,
 ) -> StatusResult<Turn> {
-    let unknown = Turn { lines: vec![NOT_FORECAST.to_owned()], shortages: Vec::new() };
+    let unknown = Turn { lines: vec![NOT_FORECAST.to_owned()], ..Turn::default() };
     if !goes_on() {
         return Ok(unknown);
     }
@@ -114,6 +117,8 @@ fn play_turn(
 
     let shortages = memory::shortages(&before, fork, measured_memory);
     drains::report_shortages(&mut status, &shortages, &before, fork);
+    let preempted = std::mem::take(&mut fork.preempted);
+    let hazards = drains::hazards(&before, status.workloads.iter(), &preempted, &shortages, &|_| true);
 
     let mut lines = Vec::new();
     for job in &status.jobs.awaited {
@@ -129,6 +134,9 @@ fn play_turn(
             *announced = entry.method.max(*announced);
         }
     }
+    for pod in preempted.iter().filter_map(|key| before.object(key)) {
+        lines.push(format!("{} loses a pod to one with a higher priority", workload::of_pod(&before, pod)));
+    }
     if was_cordoned {
         lines.push(STAYS_CORDONED.to_owned());
     }
@@ -138,7 +146,7 @@ fn play_turn(
 
     // Creation times have whole seconds, so the next drain could take this one's replacements for its own.
     fork.now = fork.now.checked_add(SignedDuration::from_secs(1)).unwrap_or(fork.now);
-    Ok(Turn { lines, shortages })
+    Ok(Turn { lines, shortages, hazards })
 }
 
 /// Why a drain has not succeeded on the fork, and what to do.

@@ -78,6 +78,7 @@ pub fn plan(
             .map(|key| if may_read(key) { key.name.to_string() } else { "(hidden)".to_owned() });
         answer["preempted"] = preempted.collect();
         answer["drains"] = json!(forecast.drains);
+        answer["hazards"] = json!(forecast.drain_hazards(view, may_read));
 
         forecast.checks.volumes.retain(|volume| may_read(&volume.claim.key()));
         answer["checks"] = json!(forecast.checks);

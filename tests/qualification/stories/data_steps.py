@@ -136,7 +136,7 @@ def drain(scene: Scene, turn: Turn) -> None:
 
 
 def run_drain(scene: Scene, turn: Turn, node: Machine, *flags: str) -> bool:
-    command = ("drain", node.name, *flags, "--timeout", "40s")
+    command = ("drain", node.name, *flags, "--yes", "--timeout", "40s")
     outcome = scene.admin(*command, seconds=turn.seconds or 50)
     if outcome.status is None and turn.seconds:
         # The leader continues the drain, and the same command follows it again.

@@ -2,12 +2,19 @@
 
 use std::time::Duration;
 
-use copepod_api::{json::list_at, percent_encoding::encode};
+use copepod_api::{
+    hazards::{Hazard, HazardKind},
+    json::list_at,
+    percent_encoding::encode,
+};
 use copepod_problems::{LossReport, NodeLoss};
+use k8s_openapi::api::core::v1::Node;
+use kube_core::params::DeleteParams;
 use serde_json::Value;
 
 use crate::{
     connection::Client,
+    consent::{Consent, ConsentMode},
     error::{CliResult, ErrorContext, refused_by_endpoint},
     output::plain,
 };
@@ -31,6 +38,16 @@ pub async fn rehearse(client: &Client, node: &str) -> CliResult<NodeLoss> {
     // The report leaves out a node on which the user may read nothing.
     let mut report: LossReport = serde_json::from_value(answer).context("invalid report of the rehearsal")?;
     Ok(report.nodes.pop().unwrap_or_else(|| NodeLoss { node: node.to_owned(), ..NodeLoss::default() }))
+}
+
+/// Returns the hazards to the volumes whose files would leave the cluster with a node, from a dry run of its deletion.
+pub async fn stranded_data(client: &Client, node: &str) -> CliResult<Vec<Hazard>> {
+    let preview = client.with_consent(&Consent::of(Vec::new(), ConsentMode::Plan));
+    preview.api::<Node>(None).delete(node, &DeleteParams::default().dry_run()).await??;
+
+    let mut hazards = preview.consent().unaccepted();
+    hazards.retain(|hazard| hazard.id.is_of(HazardKind::StrandsData));
+    Ok(hazards)
 }
 
 /// The risks that a transaction adds, from the response to an apply or a plan.

@@ -12,10 +12,11 @@ mod route;
 mod steps;
 mod warnings;
 
-use std::{io::IsTerminal, time::Duration};
+use std::time::Duration;
 
 use clap::Args;
 use copepod_api::{
+    hazards::{Hazard, HazardKind},
     json::{list_at, text_at},
     shell_word,
 };
@@ -30,7 +31,8 @@ use self::{
     steps::RetirementStep,
 };
 use crate::{
-    connection::{Client, Global, connect, streams::terminal},
+    connection::{Client, Global, connect},
+    consent::ConsentMode,
     error::{CliError, CliResult, FailureCause},
     flags::duration,
     follow::Wait,
@@ -58,7 +60,7 @@ pub struct Uninstall {
     /// cluster must be reinstalled with --join
     #[arg(long)]
     pub keep_data: bool,
-    /// Delete data without asking for confirmation
+    /// Accept the deletion of the machine's data, and with --ssh any downtime that the plan shows
     #[arg(long, short)]
     pub yes: bool,
     /// Time to wait for containers to exit before killing them
@@ -128,12 +130,10 @@ pub async fn run(args: Uninstall, global: &Global) -> CliResult {
     let route = RemainingRoute::find(&client, &machine, &observed.state).await?;
     let mut retirement = Retirement { args: &args, global, shell, machine, route, evacuation: None, draining: None };
     retirement.print_plan(&plan, &observed, &backups).await?;
+    retirement.obtain_consent(destination).await?;
     if args.dry_run {
         println!("{destination} is retired (dry run)");
         return Ok(());
-    }
-    if !args.yes {
-        confirm(&retirement.route.client, destination).await?;
     }
 
     let interruption = Interruption::catch();
@@ -187,12 +187,36 @@ impl Retirement<'_> {
             }
         }
 
-        let outages = self.evacuation.as_ref().and_then(NodeEvacuation::outages);
-        let others = warnings::collect(client, &self.machine, observed, backups, self.args.keep_data).await?;
-        for warning in outages.into_iter().chain(others) {
+        for warning in warnings::collect(client, &self.machine, observed, backups, self.args.keep_data).await? {
             eprintln!("warning: {}", plain(&warning));
         }
         Ok(())
+    }
+
+    async fn obtain_consent(&self, destination: &str) -> CliResult {
+        let (client, consent) = (&self.route.client, &self.global.consent);
+        if self.args.dry_run {
+            consent.set_mode(ConsentMode::DryRun);
+        }
+        if self.args.yes || self.args.dry_run {
+            consent.imply(&[HazardKind::DeletesData, HazardKind::Downtime]);
+        }
+
+        let node = self.machine.node.as_ref().map(|node| node.name.as_str());
+        let name = node.or(self.machine.server.as_ref().map(|server| server.name.as_str())).unwrap_or(destination);
+        let (kind, effect) = if self.args.keep_data {
+            // The flag asks for the data to stay on the machine.
+            consent.imply(&[HazardKind::StrandsData]);
+            (HazardKind::Downtime, format!("retire {destination}"))
+        } else {
+            (HazardKind::DeletesData, format!("retire {destination}, and delete its data"))
+        };
+
+        let mut hazards = vec![Hazard::new(kind, format!("node/{name}"), effect)];
+        if let Some(evacuation) = &self.evacuation {
+            hazards.extend(evacuation.hazards(client).await?);
+        }
+        client.obtain_consent(hazards).await
     }
 
     async fn carry_out(&mut self, mut has_node: bool) -> CliResult {
@@ -297,16 +321,6 @@ impl Retirement<'_> {
         }
         Ok(())
     }
-}
-
-async fn confirm(client: &Client, destination: &str) -> CliResult {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::new("nothing was changed").hint("pass --yes to carry out this plan"));
-    }
-    if !terminal::confirm(client.cluster().await, &format!("retire {destination}?"))? {
-        return Err(CliError::new("nothing was changed"));
-    }
-    Ok(())
 }
 
 /// Makes the pods of DaemonSets leave their Services and exit while the other nodes still have routes to them.

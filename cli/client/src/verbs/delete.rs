@@ -1,7 +1,5 @@
 //! `copepod delete`.
 
-mod node_pods;
-mod node_volumes;
 mod own_objects;
 mod requests;
 
@@ -95,10 +93,6 @@ pub async fn run(delete: Delete, client: &Client, namespace: Option<&str>) -> Cl
     }
     client.consent().preview_if(delete.dry_run);
     let losses = specify_volumes(client, &targets).await?;
-
-    let nodes = targets.iter().filter(|target| target.kind.group.is_empty() && &*target.kind.plural == "nodes");
-    let nodes: Vec<&str> = nodes.map(|node| &*node.name).collect();
-    tokio::join!(node_pods::warn(client, &nodes), node_volumes::warn(client, &nodes));
 
     let waits = !delete.no_wait && !delete.dry_run;
     let mut pods = Vec::new();

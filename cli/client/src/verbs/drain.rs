@@ -12,6 +12,7 @@ use clap::{ArgAction, Args};
 use copepod_api::{
     Timestamp,
     drain::{DrainRequest, EvictionLoss},
+    hazards::HazardKind,
     selector::LabelSelector,
     transactions::APPLY_PATH,
 };
@@ -24,7 +25,8 @@ use self::{
     running::RunningDrains,
 };
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
+    consent::is_interactive,
     deploy::send::MANAGER,
     error::{CliError, CliResult},
     flags,
@@ -49,7 +51,7 @@ pub struct Drain {
     /// otherwise 0]
     #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
     timeout: Option<u32>,
-    /// Do not ask for confirmation if the drain causes downtime or a shortage of memory
+    /// Accept any downtime or shortage of memory that the plan shows
     #[arg(long, short)]
     yes: bool,
     /// Print the plan without changing anything
@@ -125,19 +127,17 @@ pub async fn run(drain: Drain, client: &Client) -> CliResult {
     }
     scope.warn(client).await;
 
-    if let Some(outages) = forecast.outages() {
-        eprintln!("warning: {outages}");
-        let asks = !drain.yes && !drain.dry_run && std::io::stdin().is_terminal();
-        if asks && !terminal::confirm(client.cluster().await, &format!("drain {}?", scope.names().join(", ")))? {
-            return Err(CliError::new("the drain was cancelled, and nothing was changed"));
-        }
-    }
     if drain.dry_run {
         scope.names().iter().for_each(|name| println!("node/{name} drained (dry run)"));
         return Ok(());
     }
 
-    request.timeout_seconds = effective_timeout(request.timeout_seconds, std::io::stdin().is_terminal());
+    if drain.yes {
+        client.consent().imply(&[HazardKind::Downtime]);
+    }
+    client.obtain_consent(forecast.hazards()).await?;
+
+    request.timeout_seconds = effective_timeout(request.timeout_seconds, is_interactive());
     request.announced = Some(forecast.methods());
     start(client, &scope, &request).await?;
     follow::until_drained(client, &scope.names(), &request, forecast.moves()).await

@@ -1,10 +1,11 @@
 //! `copepod reboot`. The leader carries out a reboot; this shows its plan, starts it and reports its progress.
 
-use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use copepod_api::{
     Timestamp,
+    hazards::{Hazard, HazardKind},
     reboots::{PATH, RebootCommand, RebootOutcome, RebootPhase, RebootPlan, RebootRequest, RollingReboot},
 };
 use k8s_openapi::api::core::v1::Node;
@@ -13,7 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
     error::{CliError, CliResult, ErrorContext, FailureCause},
     flags,
     follow::Wait,
@@ -48,7 +49,7 @@ pub struct RebootArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation
+    /// Accept the downtime of the machines, and any that the plan shows for workloads
     #[arg(long, short)]
     yes: bool,
     /// Time to wait for each machine to come back online, and then for its workloads to become available
@@ -79,14 +80,12 @@ pub async fn run(client: &Client, args: RebootArgs) -> CliResult {
         return Ok(());
     }
 
-    if !args.yes {
-        if !std::io::stdin().is_terminal() {
-            return Err(CliError::new("a reboot needs confirmation").hint("nothing was changed; pass --yes"));
-        }
-        if !terminal::confirm(client.cluster().await, &format!("reboot {}?", plan.request.nodes.join(", ")))? {
-            return Err(CliError::new("the reboot was cancelled, and nothing was changed"));
-        }
+    if args.yes {
+        client.consent().imply(&[HazardKind::Downtime]);
     }
+    let nodes = plan.request.nodes.iter().map(|name| format!("node/{name}"));
+    let machines = nodes.map(|node| Hazard::new(HazardKind::Downtime, &node, format!("reboot {node}")));
+    client.obtain_consent(machines.chain(plan.hazards).collect()).await?;
 
     let started = call(client, RebootCommand::Start(plan.request)).await?;
     eprintln!("the reboot continues if you interrupt this command; `copepod reboot --cancel` ends it");

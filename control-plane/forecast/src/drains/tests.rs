@@ -26,7 +26,7 @@ use self::{
 use crate::{Forecast, VolumeGroup, plan_reboot, tests::roll};
 
 /// The request that a client sends after it has shown this forecast.
-fn announced(plan: &Forecast) -> DrainRequest {
+pub(crate) fn announced(plan: &Forecast) -> DrainRequest {
     let entries = plan.drains.values().flat_map(|status| &status.workloads);
     let methods = entries.map(|entry| (entry.workload.id(), entry.method)).collect();
     DrainRequest { announced: Some(methods), ..DrainRequest::default() }

@@ -94,7 +94,7 @@ fn a_deleted_machine_stops_its_pods_also_if_its_certificate_is_no_longer_accepte
     cluster.apply(&hello_manifest(1, "one"));
     cluster.until_ready("hello", 1);
     cluster.ok(&["lab", "stop", "n1"]);
-    cluster.ok(&["delete", "node", "n1"]);
+    cluster.ok(&["delete", "node", "n1", "--accept", "downtime:default/hello"]);
     cluster.ok(&["ca", "rotate"]);
     cluster.ok(&["ca", "rotate", "--finish"]);
     cluster.ok(&["lab", "heal", "n1"]);

@@ -144,7 +144,7 @@ fn a_user_without_privileges_has_a_cluster() {
     user.fails("exec deployment/web -- true", "runs no containers");
     user.fails("lab partition n1", "cannot be partitioned");
 
-    user.ok("drain n1 --force");
+    user.ok("drain n1 --force --yes");
     user.until_ready(4, "n1");
     user.ok("uncordon n1");
 

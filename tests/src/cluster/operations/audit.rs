@@ -89,7 +89,7 @@ fn each_verb_is_found_by_the_name_of_its_object() {
     found("exec shell -- id", "pod/shell --subresource exec");
     found(&format!("cp shell:/etc/hostname {dir}/hostname"), "pod/shell --subresource exec");
     assert_streams_are_found(&cluster);
-    writes("drain n1 --force", "node/n1");
+    writes("drain n1 --force --yes", "node/n1");
 }
 
 fn assert_streams_are_found(cluster: &LabCluster) {

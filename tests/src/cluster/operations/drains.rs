@@ -36,13 +36,18 @@ fn each_node_is_drained_in_turn_without_a_failed_request_or_a_lost_row() {
     for node in ["n1", "n2", "n3"] {
         let has_site = shop.node_of("hello") == node;
         let has_database = shop.node_of("app") == node;
-        let output = cluster.try_run(&["drain", node]);
+        let mut drain = vec!["drain", node];
+        if has_database {
+            assert!(cluster.fails(&drain).contains("add --accept downtime:default/app"));
+            assert_ne!(cluster.get(&["node", node])["spec"]["unschedulable"], true);
+            drain.extend(["--accept", "downtime:default/app"]);
+        }
+        let output = cluster.try_run(&drain);
         let said = text(&output);
         assert!(output.status.success() && said.contains(&format!("node/{node} drained")), "{said}");
 
         assert_eq!(said.contains("without downtime"), has_site, "{said}");
         assert_eq!(said.contains(&format!("is down until {node} is back")), has_database, "{said}");
-        assert_eq!(said.contains("warning: the drain stops deployment default/app"), has_database, "{said}");
         assert!(cluster.ready_pods("hello").len() == 1 && shop.node_of("hello") != node);
         n_outages += usize::from(has_database);
 
@@ -80,7 +85,7 @@ fn a_drain_with_volumes_survives_its_client_and_its_leader() {
 fn a_volume_that_follows_a_plain_drain_has_moved_only_when_its_pod_is_ready() {
     let shop = Shop::start(1);
     let node = shop.node_of("app");
-    shop.cluster.ok(&["drain", &node]);
+    shop.cluster.ok(&["drain", &node, "--yes"]);
     assert!(shop.cluster.ok(&["why", &format!("node/{node}")]).contains("it is drained and cordoned"));
 
     shop.cluster.ok(&["drain", &node, "--move-volumes"]);

@@ -63,12 +63,9 @@ fn scale_and_delete_node_warn_about_their_consequences() {
     let (output, warnings) = run(&cluster, &format!("{scaler}scale deployment/db --replicas 3"));
     assert_eq!((&*output, &*warnings), ("deployment.apps/db scaled from 2 to 3\n", ""));
 
-    cluster.until("the volume is named", || {
-        let (output, warnings) = run(&cluster, "delete node n1 --dry-run");
-        assert_eq!(output, "node/n1 would be deleted\n");
-
-        warnings.contains("node n1 has the only copy of the volume of PVC default/")
-    });
+    let refusal = cluster.fails(&["delete", "node", "n1"]);
+    assert!(refusal.contains("--accept strands-data:default/shop-data"), "{refusal}");
+    assert!(!cluster.get(&["node", "n1"]).is_null());
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn clones_and_snapshots_are_a_volume_at_one_moment() {
     assert!(planned.contains(warning) && planned.contains("3 pods would end"), "{planned}");
     let other = cluster.try_run(&["plan", "--drain", if node == "n1" { "n2" } else { "n1" }]);
     assert!(other.status.success() && !text(&other).contains(warning), "{}", text(&other));
-    let drained = text(&cluster.try_run(&["drain", &node, "--force"]));
+    let drained = text(&cluster.try_run(&["drain", &node, "--force", "--yes"]));
     assert!(drained.contains(warning), "{drained}");
 
     cluster.kubectl("delete volumesnapshots,pvc --all");

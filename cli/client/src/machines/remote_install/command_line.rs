@@ -8,6 +8,7 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::{Args, CommandFactory, Parser, ValueEnum};
 
 use crate::{
+    consent::Consent,
     error::{CliError, CliResult},
     flags::server_address,
     verbs::admin::letsencrypt::LetsEncryptOffer,
@@ -64,6 +65,8 @@ pub struct RemoteInstall {
     pub(super) ssh: SshArgs,
     #[command(flatten)]
     pub(super) offer: LetsEncryptOffer,
+    #[command(flatten)]
+    pub(super) consent: Consent,
     #[arg(long, value_name = "FILE")]
     pub(super) kubeconfig: Option<PathBuf>,
     #[arg(long)]
@@ -175,6 +178,12 @@ mod tests {
     #[test]
     fn the_flags_for_lets_encrypt_stay_on_this_side() {
         let line = "copepod install --agree-tos both --ssh h --letsencrypt a@b.test --letsencrypt-ca-file=ca --name n";
+        assert_eq!(parse(line).unwrap().unwrap().passed, ["--name", "n"]);
+    }
+
+    #[test]
+    fn hazards_are_accepted_on_this_side() {
+        let line = "copepod install agent --ssh h --accept strands-data:shop/db --name n";
         assert_eq!(parse(line).unwrap().unwrap().passed, ["--name", "n"]);
     }
 

@@ -8,7 +8,7 @@ use super::{
     shell::RootShell,
 };
 use crate::{
-    cluster::{quorum, workloads::is_ready},
+    cluster::{node_loss, quorum, workloads::is_ready},
     connection::Client,
     error::{CliError, CliResult, if_found},
     output::{list, plain},
@@ -70,7 +70,11 @@ pub async fn check_names(
 
         match if_found(client.api::<Node>(None).get(&name).await?)? {
             Some(node) if is_ready(&node) => return Err(name_taken("node", &name)),
-            Some(_) => eprintln!("warning: this machine replaces the node {}, which is not ready", plain(&name)),
+            Some(_) => {
+                eprintln!("this machine replaces the node {}, which is not ready", plain(&name));
+                let stranded = node_loss::stranded_data(client, &name).await?;
+                wanted.consent.obtain(stranded, async { format!("cluster {}", client.cluster().await) }).await?;
+            }
             None => (),
         }
     }

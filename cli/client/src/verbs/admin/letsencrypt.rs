@@ -7,17 +7,20 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Subcommand;
-use copepod_api::acme::{ACME_PATH, AcmeSetting, AcmeStatus, LETS_ENCRYPT_DIRECTORY};
+use copepod_api::{
+    acme::{ACME_PATH, AcmeSetting, AcmeStatus, LETS_ENCRYPT_DIRECTORY},
+    hazards::{Hazard, HazardKind},
+};
 use copepod_transport::tls::ServerTrust;
-use http::Method;
+use http::{Method, Uri};
 use serde_json::json;
 
 pub use self::offer::{LetsEncryptOffer, OfferedCluster};
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
     error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     os::limited_input,
-    output::{plain, say},
+    output::say,
 };
 
 #[derive(Subcommand)]
@@ -36,7 +39,7 @@ pub enum LetsEncryptCommand {
         /// CA certificate (PEM) for verifying the ACME server, if the cluster's servers do not already trust it
         #[arg(long, value_name = "FILE", requires = "directory")]
         ca_file: Option<PathBuf>,
-        /// Do not ask for confirmation when changing the ACME directory, which replaces all certificates ordered so far
+        /// Accept that a change of the ACME directory replaces all certificates ordered so far
         #[arg(long, short)]
         yes: bool,
     },
@@ -52,7 +55,10 @@ pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     match command {
         LetsEncryptCommand::On { email, agree_tos, directory, ca_file, yes } => {
             let setting = read_setting(&email, directory.as_deref(), ca_file.as_deref())?;
-            turn_on(client, &questions::require_consent(setting, agree_tos).await?, yes).await
+            if yes {
+                client.consent().imply(&[HazardKind::ReplacesCertificates]);
+            }
+            turn_on(client, &questions::require_agreement(setting, agree_tos).await?).await
         }
         LetsEncryptCommand::Status => {
             let status = call(client, Method::GET, Bytes::new()).await?;
@@ -70,29 +76,25 @@ pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     }
 }
 
-/// Stores the setting in the cluster, and prints the result. Changing the CA needs `yes`, or consent on a terminal.
-pub async fn turn_on(client: &Client, setting: &AcmeSetting, yes: bool) -> CliResult {
+/// Stores the setting in the cluster, and prints the result.
+pub async fn turn_on(client: &Client, setting: &AcmeSetting) -> CliResult {
     let current = call(client, Method::GET, Bytes::new()).await?;
-    if let Some(previous) = replaced_directory(&current, &setting.directory) {
-        eprintln!(
-            "warning: this replaces all certificates from {} now; browsers will reject your sites unless they trust \
-             the CA at {}",
-            plain(previous),
-            setting.directory
-        );
-        if !yes {
-            terminal::require_confirmation(client, "replace them?").await?;
-        }
-    }
+    client.obtain_consent(Vec::from_iter(replacement(&current, &setting.directory))).await?;
 
     let status = call(client, Method::POST, json!(setting).to_string().into()).await?;
     say!("{}", summary(&status));
     Ok(())
 }
 
-/// Returns the directory whose certificates would be replaced.
-fn replaced_directory<'a>(current: &'a AcmeStatus, wanted: &str) -> Option<&'a str> {
-    current.directory.as_deref().filter(|directory| *directory != wanted)
+/// Returns the hazard of another directory. Its subject is the host of the CA whose certificates would be replaced.
+fn replacement(current: &AcmeStatus, wanted: &str) -> Option<Hazard> {
+    let previous = current.directory.as_deref().filter(|directory| *directory != wanted)?;
+    let address = previous.parse::<Uri>().unwrap_or_default();
+    let effect = format!(
+        "replace all certificates from {previous} now; browsers will reject your sites unless they trust the CA at \
+         {wanted}"
+    );
+    Some(Hazard::new(HazardKind::ReplacesCertificates, address.host().unwrap_or(previous), effect))
 }
 
 async fn call(client: &Client, method: Method, body: Bytes) -> CliResult<AcmeStatus> {
@@ -136,11 +138,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_change_of_the_directory_needs_confirmation() {
+    fn only_a_change_of_the_directory_is_a_hazard() {
         let on = AcmeStatus { directory: Some("https://a.test".to_owned()), ..AcmeStatus::default() };
 
-        assert_eq!(replaced_directory(&on, "https://b.test"), Some("https://a.test"));
-        assert_eq!(replaced_directory(&on, "https://a.test"), None);
-        assert_eq!(replaced_directory(&AcmeStatus::default(), "https://b.test"), None);
+        assert_eq!(replacement(&on, "https://b.test").unwrap().id.as_str(), "replaces-certificates:a.test");
+        assert_eq!(replacement(&on, "https://a.test"), None);
+        assert_eq!(replacement(&AcmeStatus::default(), "https://b.test"), None);
     }
 }

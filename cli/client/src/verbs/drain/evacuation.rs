@@ -1,6 +1,10 @@
 //! The drain of a node that leaves for good, as one step of a larger plan.
 
-use copepod_api::{Timestamp, drain::DrainRequest};
+use copepod_api::{
+    Timestamp,
+    drain::DrainRequest,
+    hazards::{Hazard, HazardId, HazardKind},
+};
 use copepod_problems::MemoryShortfall;
 use serde_json::Value;
 
@@ -10,7 +14,7 @@ use super::{
     running::RunningDrains,
     start,
 };
-use crate::{connection::Client, error::CliResult, output::counted, volumes::volume_moves};
+use crate::{cluster::node_loss, connection::Client, error::CliResult, output::counted, volumes::volume_moves};
 
 pub struct NodeEvacuation {
     names: Vec<String>,
@@ -69,8 +73,21 @@ impl NodeEvacuation {
         lines
     }
 
-    pub fn outages(&self) -> Option<String> {
-        self.planned.as_ref().and_then(|(_, forecast)| forecast.outages())
+    /// Returns the hazards of the drain, and those to the volumes that it leaves on the node.
+    pub async fn hazards(&self, client: &Client) -> CliResult<Vec<Hazard>> {
+        let Some((scope, forecast)) = &self.planned else { return Ok(Vec::new()) };
+
+        let mut stranded = Vec::new();
+        for node in &self.names {
+            stranded.extend(node_loss::stranded_data(client, node).await?);
+        }
+        for planned in &scope.moves {
+            for claim in &planned.claims {
+                let moved = HazardId::new(HazardKind::StrandsData, format!("{}/{claim}", planned.namespace));
+                stranded.retain(|hazard| hazard.id != moved);
+            }
+        }
+        Ok([forecast.hazards(), stranded].concat())
     }
 
     pub async fn carry_out(&self, client: &Client) -> CliResult {

@@ -7,6 +7,7 @@ use copepod_api::{
     drain::{
         DrainFailure, DrainRequest, DrainState, DrainStatus, MoveMethod, MoveState, WorkloadMove, describe_job_wait,
     },
+    hazards::Hazard,
     persistent_volumes,
     volume_moves::{MoveRequest, PlannedMove},
 };
@@ -46,6 +47,8 @@ pub struct DrainForecast {
     preempted: Vec<String>,
     settled: bool,
     checks: OutageChecks,
+    #[serde(default)]
+    hazards: Vec<Hazard>,
 }
 
 /// Reads the named nodes, each of them once. A name may begin with `node/`.
@@ -225,29 +228,19 @@ impl DrainForecast {
         Ok(())
     }
 
-    /// A sentence that lists what would be down or short of memory, or `None` if nothing would.
-    pub fn outages(&self) -> Option<String> {
-        let down = self.moves().into_values().filter(|entry| entry.is_outage());
-        let preempted = self.preempted.iter().map(|pod| format!("pod {pod}"));
-
-        let mut names: Vec<String> = down.map(|entry| entry.workload.to_string()).chain(preempted).collect();
-        if !self.settled {
-            names.push("any workload that cannot be forecast and fits on no other node".to_owned());
+    /// A server of the previous release sends no hazards, but its moves show which workloads stop.
+    pub fn hazards(&self) -> Vec<Hazard> {
+        if self.hazards.is_empty() {
+            return self.moves().into_values().filter_map(WorkloadMove::hazard).collect();
         }
-
-        let mut harms = Vec::new();
-        if !names.is_empty() {
-            harms.push(format!("stops {}", names.join(", ")));
-        }
-        harms.extend(self.shortages().iter().map(|shortage| format!("runs {} out of memory", shortage.node)));
-        (!harms.is_empty()).then(|| format!("the drain {}", harms.join(", and ")))
+        self.hazards.clone()
     }
 
     /// The methods for `DrainRequest::announced`, which assumes `StartFirst` for a workload that it does not list.
     pub fn methods(&self) -> BTreeMap<String, MoveMethod> {
         let mut methods = BTreeMap::new();
         for (id, entry) in self.moves() {
-            // `outages` has warned that a workload without a verdict may stop.
+            // A workload without a verdict may stop, which the server reports as a hazard of the request.
             let method = if entry.is_finished() { entry.method } else { MoveMethod::Stop };
             if method != MoveMethod::StartFirst {
                 methods.insert(id, method);

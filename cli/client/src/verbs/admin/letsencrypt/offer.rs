@@ -42,7 +42,7 @@ impl LetsEncryptOffer {
     /// Returns the setting to store once the server runs. Call it before anything is written.
     pub async fn decide(&self, cluster: OfferedCluster) -> CliResult<Option<AcmeSetting>> {
         match self.requested(cluster)? {
-            Some(setting) => questions::require_consent(setting, self.agree_tos).await.map(Some),
+            Some(setting) => questions::require_agreement(setting, self.agree_tos).await.map(Some),
             None if cluster == OfferedCluster::New && !self.no_letsencrypt => questions::offer().await,
             None => Ok(None),
         }

@@ -7,13 +7,13 @@ use tokio::sync::oneshot;
 
 use super::read_setting;
 use crate::{
-    connection::streams::terminal::is_interactive,
+    consent::is_interactive,
     error::{CliError, CliResult, ErrorContext},
     os::limited_input,
 };
 
 /// Returns the setting with the user's consent, which is either the flag `--agree-tos` or an answer.
-pub async fn require_consent(setting: AcmeSetting, agree_tos: bool) -> CliResult<AcmeSetting> {
+pub async fn require_agreement(setting: AcmeSetting, agree_tos: bool) -> CliResult<AcmeSetting> {
     if agree_tos || (is_interactive() && agrees(&setting).await?) {
         return Ok(AcmeSetting { terms_agreed: true, ..setting });
     }

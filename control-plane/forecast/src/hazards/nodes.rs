@@ -1,0 +1,188 @@
+//! `downtime` and `strands-data`: a write starts the drain of a node, or deletes a node.
+//!
+//! A drain does no more harm than its request announces, so the rule reads that request and simulates nothing. A cordon
+//! has no such request. What only a simulation shows, such as a preemption, is in the forecast (`drains::hazards`).
+
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Key, NodeReadiness, Object,
+    drain::{DrainRequest, DrainedWorkload, MoveMethod, REQUEST_ANNOTATION},
+    hazards::{Hazard, HazardKind},
+    k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec},
+    persistent_volumes,
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+};
+use copepod_controllers::nodes::drain::workload;
+use copepod_store::View;
+
+use super::Review;
+
+pub fn of_drains(review: &Review) -> Vec<Hazard> {
+    let mut nodes = BTreeSet::new();
+    let mut stopped = BTreeSet::new();
+    for (before, after) in written_nodes(review) {
+        let request = after.and_then(|node| node.meta.annotations.get(REQUEST_ANNOTATION));
+        let request = request.filter(|text| Some(*text) != before.meta.annotations.get(REQUEST_ANNOTATION));
+        let Some(request) = request.and_then(|text| serde_json::from_str::<DrainRequest>(text).ok()) else { continue };
+
+        nodes.insert(before.key.name());
+        let methods = request.announced.into_iter().flatten();
+        stopped.extend(methods.filter(|(_, method)| *method == MoveMethod::Stop).map(|(id, _)| id));
+    }
+
+    let down = served_only_by(review.before, &nodes).into_iter().filter(|workload| stopped.contains(&workload.id()));
+    down.filter_map(|workload| workload.drain_hazard("may fit on no other node")).collect()
+}
+
+pub fn of_deletions(review: &Review) -> Vec<Hazard> {
+    let deleted = written_nodes(review).filter(|(before, after)| {
+        after.is_none_or(|after| after.meta.is_terminating() && !before.meta.is_terminating())
+    });
+    let deleted: Vec<&Object> = deleted.map(|(before, _)| before).collect();
+
+    // The pods of a node that is gone are already down.
+    let running = deleted.iter().filter(|node| node.node_facts().health == NodeReadiness::Ready);
+    let running: BTreeSet<&str> = running.map(|node| node.key.name()).collect();
+    let drain = format!("copepod drain {} --move-volumes", Vec::from_iter(running.iter().copied()).join(" "));
+    let fix = format!("to move the pods and volumes first, run `{drain}`");
+
+    let mut hazards = Vec::new();
+    for workload in served_only_by(review.before, &running) {
+        let key = Key::new(PODS, workload.namespace.as_str(), workload.name.as_str());
+        let effect = format!("stop {workload} without waiting for a replacement");
+        hazards.push(review.hazard_to(&key, HazardKind::Downtime, effect, Some(fix.clone()), "stop a workload"));
+    }
+    for node in deleted.iter().map(|node| node.key.name()) {
+        let promote = format!("to continue with standbys or backups, first run `copepod volume promote --node {node}`");
+        let fix = if running.contains(node) { &fix } else { &promote };
+        let volumes = review.after.objects(&PERSISTENT_VOLUMES, None);
+        hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
+    }
+    hazards
+}
+
+/// Returns the existing nodes that the requests write, before and after them.
+fn written_nodes<'a>(review: &'a Review) -> impl Iterator<Item = (&'a Object, Option<&'a Object>)> {
+    let is_concerned = review.requests.iter().any(|request| request.target.resource == NODES);
+    let nodes = is_concerned.then(|| review.before.objects(&NODES, None)).into_iter().flatten();
+    nodes.map(|node| (&**node, review.after.object(&node.key).map(|after| &**after)))
+}
+
+/// Returns the workloads that have ready pods on these nodes, and on no others.
+fn served_only_by(view: &View, nodes: &BTreeSet<&str>) -> BTreeSet<DrainedWorkload> {
+    let serves = |pod: &Object| pod.facts().is_ready && !pod.meta.is_terminating();
+    let pods = nodes.iter().flat_map(|node| view.pods_on(node)).filter(|pod| serves(pod));
+    let mut workloads: BTreeSet<DrainedWorkload> = pods.map(|pod| workload::of_pod(view, pod)).collect();
+    workloads.retain(|workload| !["DaemonSet", "Node"].contains(&workload.kind.as_str()));
+
+    let namespaces: BTreeSet<String> = workloads.iter().map(|workload| workload.namespace.clone()).collect();
+    for pod in namespaces.iter().flat_map(|namespace| view.objects(&PODS, Some(namespace))) {
+        if serves(pod) && pod.node.as_deref().is_some_and(|node| !nodes.contains(node)) {
+            workloads.remove(&workload::of_pod(view, pod));
+        }
+    }
+    workloads
+}
+
+/// Returns the hazard to a volume, if its files are on the node and somebody still wants them.
+fn stranded(review: &Review, volume: &Object, node: &str, fix: &str) -> Option<Hazard> {
+    let spec = volume.decoded::<PersistentVolume>().ok()?.spec?;
+    if volume.meta.is_terminating() || !is_stored_on(&spec, node) {
+        return None;
+    }
+
+    let reference = spec.claim_ref.as_ref()?;
+    let key = Key::new(PERSISTENT_VOLUME_CLAIMS, reference.namespace.as_deref()?, reference.name.as_deref()?);
+    let is_bound = |claim: &Object| reference.uid.as_ref().is_none_or(|uid| *uid == claim.meta.uid);
+    let is_ephemeral = |claim: &Object| claim.meta.controller().is_some_and(|owner| owner.kind == "Pod");
+    let claim = review.after.object(&key).filter(|claim| is_bound(claim));
+    let is_in_use = claim.is_some_and(|claim| !claim.meta.is_terminating() && !is_ephemeral(claim));
+    if !is_in_use && spec.persistent_volume_reclaim_policy.as_deref() != Some("Retain") {
+        return None;
+    }
+
+    let owner = if is_in_use { "PVC" } else { "the deleted PVC" };
+    let effect = format!("take away the files of {owner} {}/{}, which are on {node}", key.namespace(), key.name());
+    let fix = is_in_use.then(|| fix.to_owned());
+    Some(review.hazard_to(&key, HazardKind::StrandsData, effect, fix, "take away the files of a PVC"))
+}
+
+/// Whether a volume's files are on the disk of a node. The node affinity of other volumes only limits access to them.
+fn is_stored_on(spec: &PersistentVolumeSpec, node: &str) -> bool {
+    if let Some((own_node, _)) = persistent_volumes::local(spec) {
+        return own_node == node;
+    }
+
+    let is_directory = spec.local.is_some() || spec.host_path.is_some();
+    is_directory
+        && spec.node_affinity.is_some()
+        && persistent_volumes::is_reachable(spec, node, |label| (label == "kubernetes.io/hostname").then_some(node))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{Request, User, k8s_openapi::api::core::v1::Node};
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        drains::tests::{
+            announced,
+            cluster::{Cluster, drain_requests},
+            workloads::report_health,
+        },
+        hazards::review,
+    };
+
+    /// Only `db` needs a particular node.
+    const SHOP: &str = "node n1 | node n2 | node n3 | deployment db 1 recreate local=n1 | deployment web 3 apart \
+        | statefulset pair 2 own=n2,n3";
+
+    fn ids(hazards: Vec<Hazard>) -> Vec<String> {
+        hazards.iter().map(|hazard| hazard.id.to_string()).collect()
+    }
+
+    fn reviewed(cluster: &Cluster, requests: &[Request]) -> Vec<String> {
+        ids(review(&cluster.view, requests, cluster.now, &|_| true))
+    }
+
+    fn deletion(cluster: &Cluster, node: &str) -> Vec<String> {
+        let ids = reviewed(cluster, &[Request::delete::<Node>(&User::system("admin"), "", node, Default::default())]);
+        ids.iter().map(|id| id.split('/').next().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn the_forecast_and_the_start_of_a_drain_have_the_same_hazards() {
+        let cluster = Cluster::of(SHOP, 1);
+
+        for (nodes, expected) in [("n1", &["downtime:db/db"][..]), ("n2", &[])] {
+            let plan = cluster.plan(nodes, &DrainRequest::default());
+            assert_eq!(ids(plan.drain_hazards(&cluster.view, &|_| true)), expected, "{nodes}");
+            assert_eq!(reviewed(&cluster, &drain_requests(nodes, &announced(&plan))), expected, "{nodes}");
+        }
+    }
+
+    #[test]
+    fn a_cordon_has_no_hazard() {
+        let cordon = Request::merge::<Node>(&User::system("admin"), "", "n1", json!({"spec": {"unschedulable": true}}));
+        assert!(reviewed(&Cluster::of(SHOP, 1), &[cordon]).is_empty());
+    }
+
+    #[test]
+    fn deleting_a_node_strands_its_volumes_and_stops_what_runs_only_there() {
+        let cluster = Cluster::of(SHOP, 1);
+
+        assert_eq!(deletion(&cluster, "n1"), ["downtime:db", "strands-data:db"]);
+        assert_eq!(deletion(&cluster, "n2"), ["strands-data:pair"]);
+    }
+
+    #[test]
+    fn deleting_a_node_that_is_gone_and_has_no_volumes_has_no_hazard() {
+        let mut cluster = Cluster::of("node n1 | deployment web 1", 1);
+        assert_eq!(deletion(&cluster, "n1"), ["downtime:web"]);
+
+        cluster.submit(&[report_health("n1", "Unknown")]);
+        assert!(deletion(&cluster, "n1").is_empty());
+    }
+}
