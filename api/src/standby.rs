@@ -13,7 +13,7 @@ mod tests;
 use std::time::Duration;
 
 pub use self::{
-    promotion::{PlannedPromotion, PromotionRequest, PromotionSource},
+    promotion::{PlannedPromotion, PromotionRequest, PromotionSource, advise_switching_off},
     rounds::{SourceFacts, StandbyFailure, StandbyMember, StandbyMessage, StandbyRound},
     status::{STANDBY_CONDITION, StandbyReason, StandbyStatus},
 };

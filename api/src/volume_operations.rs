@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::{
     Key, Object, Resource, Timestamp,
+    hazards::{Hazard, HazardKind},
     standby::PlannedPromotion,
     volume_moves::{DiskSpace, MoveRequest},
 };
@@ -44,8 +45,10 @@ pub struct StartedOperation {
     pub message: String,
     /// After a dry run: the running pods that a restore would restart.
     pub pods: Vec<String>,
-    /// After a dry run: the notes that the user should read before agreeing.
+    /// After a dry run: its notes, which a client of the previous release shows in place of the hazards.
     pub warnings: Vec<String>,
+    /// After a dry run: the harms that the consent in the spec does not cover.
+    pub hazards: Vec<Hazard>,
 }
 
 /// An object of the kind VolumeOperation.
@@ -243,6 +246,13 @@ pub struct SiblingCopy {
     pub id: String,
     /// The PV that it belonged to.
     pub handle: String,
+}
+
+impl StartedOperation {
+    /// Returns whether accepting the hazards means consenting to a restart of pods.
+    pub fn has_downtime(&self) -> bool {
+        self.hazards.iter().any(|hazard| hazard.id.is_of(HazardKind::Downtime))
+    }
 }
 
 impl StoredOperation {

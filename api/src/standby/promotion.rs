@@ -2,7 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Timestamp;
+use crate::{
+    Timestamp,
+    hazards::{Hazard, HazardKind},
+    time::rfc3339,
+};
 
 /// Names either claims or a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -27,6 +31,8 @@ pub struct PlannedPromotion {
     /// `None` if there is a problem.
     pub source: Option<PromotionSource>,
     pub warnings: Vec<String>,
+    /// It is empty without a source, and from a leader of the previous release.
+    pub hazards: Vec<Hazard>,
     pub problem: Option<String>,
 }
 
@@ -48,4 +54,20 @@ impl PlannedPromotion {
         let claims: Vec<String> = self.claims.iter().map(|claim| format!("{}/{claim}", self.namespace)).collect();
         format!("PVC {}", claims.join(", "))
     }
+
+    /// Returns the hazard that every promotion has, for each claim. Its fix includes the warnings, which point to newer data.
+    pub fn lost_writes(&self) -> Vec<Hazard> {
+        let Some(source) = &self.source else { return Vec::new() };
+        let advice = self.warnings.iter().cloned().chain([advise_switching_off(&self.from)]);
+        let fix = Vec::from_iter(advice).join("\n  ");
+
+        let effect = format!("lose the writes to {} since {}", self.label(), rfc3339(source.taken));
+        let subjects = self.claims.iter().map(|claim| format!("{}/{claim}", self.namespace));
+        subjects.map(|subject| Hazard::new(HazardKind::LosesWrites, subject, &effect).with_fix(&fix)).collect()
+    }
+}
+
+/// Returns how to avoid losing even more writes when the volumes of a node are given up.
+pub fn advise_switching_off(node: &str) -> String {
+    format!("if {node} is only cut off, switch it off first, or its pods accept writes until it reaches a server again")
 }

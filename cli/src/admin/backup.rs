@@ -64,6 +64,9 @@ pub struct Backup {
     /// Read and store all data again, instead of only the changes
     #[arg(long)]
     full: bool,
+    /// Accepts nothing. Scripts for the previous release pass it
+    #[arg(long = "yes", hide = true)]
+    _yes: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -105,14 +108,18 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
             None if wanted.needs_place() => Err(CliError::new("--claims and the repository flags need a REPOSITORY")),
             None => backups::list_scheduled(wanted.scheduled, global).await,
         },
-        Some(BackupCommand::Delete(wanted)) => blocking(move |runtime| catalog::delete(wanted, runtime)).await,
+        Some(BackupCommand::Delete(wanted)) => {
+            let consent = global.consent.clone();
+            blocking(move |runtime| catalog::delete(wanted, &consent, runtime)).await
+        }
         Some(BackupCommand::Undelete(wanted)) => blocking(move |runtime| catalog::undelete(&wanted, runtime)).await,
         Some(BackupCommand::ChangePassword(wanted)) => password::run(wanted, global).await,
         Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
             let selector = selector(backup.volumes.as_deref(), global.namespace.as_deref())?;
-            if let Some(file) = backup.file.as_deref().filter(|path| !is_repository(path)) {
-                backups::confirm_file_name(file, backup.options.yes)?;
+            if let Some(word) = backup.file.as_deref().filter(|path| !is_repository(path)).and_then(bare_word) {
+                return Err(CliError::new(format!("`{word}` is not a subcommand; no backup was written"))
+                    .hint(format!("for a file, write ./{word}; to run a schedule, use `copepod backup run {word}`")));
             }
 
             let client = connect(global).await?;
@@ -121,6 +128,11 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
             blocking(move |runtime| back_up(&RemoteCluster::new(&client, runtime), &backup, &scope)).await
         }
     }
+}
+
+/// Returns a name that has neither a directory nor an extension, and so could be a subcommand or a schedule.
+fn bare_word(file: &Path) -> Option<&str> {
+    file.to_str().filter(|name| *name != "-" && !name.contains(['/', '.']))
 }
 
 /// Runs work that blocks beside the runtime, which carries its requests meanwhile.
@@ -207,7 +219,7 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
     print_coverage(cluster, scope, &report, repository.is_encrypted());
     warn_of_site(cluster, backup, path);
 
-    let pruned = prune(&repository, backup, path, &id);
+    let pruned = prune(&repository, backup, &id);
     match repository.damage() {
         Ok(None) => (),
         Ok(Some(damage)) => eprintln!("warning: {damage}"),
@@ -217,18 +229,12 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
 }
 
 /// Applies the retention flags, if there are any, after the backup `id`.
-fn prune(repository: &BackupRepository, backup: &Backup, path: &Path, id: &str) -> CliResult {
+fn prune(repository: &BackupRepository, backup: &Backup, id: &str) -> CliResult {
     const FAILURE: &str = "the backup was written, but old backups could not be deleted";
 
     let Some(last) = backup.keep.or(backup.options.has_tiers().then_some(1)) else { return Ok(()) };
     let [hourly, daily, weekly] = backup.options.tiers().map(|count| count as usize);
     let retention = BackupRetention { last: last as usize, hourly, daily, weekly };
-
-    let expired = repository.catalog().context(FAILURE)?.expired_by(id, retention);
-    if !backups::confirm_deletion(&path.to_string_lossy(), &expired, backup.options.yes)? {
-        eprintln!("no old backup was deleted");
-        return Ok(());
-    }
 
     for line in repository.prune(id, retention, Timestamp::now()).context(FAILURE)?.lines() {
         eprintln!("{line}");
@@ -280,4 +286,19 @@ pub fn describe(summary: &BackupSummary) -> String {
     let BackupSummary { cluster, taken, revision, n_objects, n_bytes } = summary;
     let taken = taken.strftime("%Y-%m-%d %H:%M:%S UTC");
     format!("{n_objects} objects of cluster {cluster} at revision {revision}, taken {taken}, {n_bytes} bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_without_a_directory_or_an_extension_is_doubtful() {
+        for word in ["nightly", "ls", "before-upgrade"] {
+            assert_eq!(bare_word(Path::new(word)), Some(word));
+        }
+        for file in ["./nightly", "cluster.backup", "/var/backups/nightly", "saved/", "-"] {
+            assert_eq!(bare_word(Path::new(file)), None, "{file}");
+        }
+    }
 }

@@ -24,10 +24,14 @@ use std::{
 };
 
 use clap::{ArgGroup, ArgMatches, Args};
-use copepod_api::backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE};
+use copepod_api::{
+    backups::{ClaimSelector, REHEARSAL_ANNOTATION, RESTORES_NAMESPACE},
+    hazards::HazardKind,
+};
 use copepod_archive::RestoreOptions;
 use copepod_client::{
     connection::{Global, connect},
+    consent::ConsentMode,
     error::{CliError, CliResult, ErrorContext},
     verbs::admin::backups::selector,
 };
@@ -72,9 +76,9 @@ pub struct Restore {
     /// has a standby copy that is newer than the backup, the standby is promoted instead
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
-    /// Do not ask for confirmation before overwriting volumes, using backups made by a restored cluster, restoring
-    /// the volumes of one pod from different backups, or deleting lost nodes. With `--volumes all` for the entire
-    /// cluster, every node that has not connected since the cluster state was restored counts as lost
+    /// Accept the hazards other-cluster and inconsistent-data, and loses-writes and strands-data of lost nodes. With
+    /// `--volumes all` for the entire cluster, every node that has not connected since the cluster state was restored
+    /// counts as lost
     #[arg(long)]
     yes: bool,
     /// Overwrite volumes that are not empty. The previous files of a local volume are kept for up to a day
@@ -109,7 +113,13 @@ pub struct Restore {
 }
 
 pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) -> CliResult {
-    restore.backup.is_confirmed = restore.yes || restore.check;
+    restore.backup.consent = global.consent.clone();
+    if restore.check {
+        global.consent.set_mode(ConsentMode::Plan);
+    }
+    if restore.yes {
+        global.consent.imply(&[HazardKind::OtherCluster, HazardKind::InconsistentData]);
+    }
 
     if !restore.lost_node.is_empty() && global.namespace.is_some() {
         return Err(CliError::new("--lost-node restores the volumes of all namespaces").hint("omit --namespace"));
@@ -154,6 +164,12 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
         .hint("restore the state with --rehearsal first, and use the kubeconfig of that server"));
     }
 
+    // The nodes that a rehearsal is missing are production's, and nobody should be asked to switch those off.
+    let accepts_lost_nodes = yes || is_rehearsal && lost_node.is_empty();
+    if accepts_lost_nodes {
+        global.consent.imply(&[HazardKind::LosesWrites, HazardKind::StrandsData]);
+    }
+
     blocking(move |runtime| {
         let cluster = RemoteCluster::new(&client, runtime);
         let volumes = VolumeRestore {
@@ -165,13 +181,13 @@ pub async fn run(mut restore: Restore, global: &Global, matches: &ArgMatches) ->
             sizes: OnceCell::new(),
             checked: RefCell::default(),
         };
-        DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, is_confirmed: yes, is_rehearsal }.run()
+        DataRestore { volumes, choice: backup, selector, lost_nodes: lost_node, accepts_lost_nodes, is_rehearsal }.run()
     })
     .await
 }
 
 async fn restore_to_directory(restore: Restore, directory: PathBuf, namespace: Option<&str>) -> CliResult {
-    let Restore { volumes, overwrite, yes, backup, .. } = restore;
+    let Restore { volumes, overwrite, backup, .. } = restore;
     let volumes = selector(volumes.as_deref(), namespace)?;
     let has_volumes = volumes.is_some();
     let selector = match volumes {
@@ -179,7 +195,7 @@ async fn restore_to_directory(restore: Restore, directory: PathBuf, namespace: O
         None => ClaimSelector::parse("all", namespace).context("--namespace")?,
     };
 
-    let restore = DirectoryRestore { choice: backup, directory, selector, has_volumes, overwrite, is_confirmed: yes };
+    let restore = DirectoryRestore { choice: backup, directory, selector, has_volumes, overwrite };
     blocking(move |runtime| restore.run(runtime)).await
 }
 

@@ -44,7 +44,7 @@ pub use checks::{KnownServer, OutageChecker, memory::RehearsedMemory};
 pub use companions::{CompanionClaim, companions, groups_among, mounted_with};
 pub use losses::{LossRehearsal, affects_placement, changes_placement, may_worsen_losses, worsened_losses};
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
-pub use owners::nodes_of_workload;
+pub use owners::{nodes_of_workload, workload_of};
 pub use reboots::plan_reboot;
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
 pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};

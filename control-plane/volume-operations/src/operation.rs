@@ -81,6 +81,8 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
     advance(&mut step)?;
 
     let pods = restore::restarted_pods(&step);
+    let mut hazards = pods::downtime(&step, &pods);
+    hazards.extend(step.hazards);
     let status = step.status;
     let outcome = match &spec.source {
         _ if status.phase.has_ended() => status.message,
@@ -100,7 +102,7 @@ pub fn dry_run(turn: &mut Turn<'_>, namespace: &str, spec: &OperationSpec) -> Ta
         Some(format!("PVC {} would adopt copy {} together with it", member.claim, member.sibling.as_ref()?.id))
     });
     let message = [vec![outcome], siblings.collect(), restarts, status.notes.clone()].concat().join("\n  ");
-    Ok(StartedOperation { name: String::new(), message, pods, warnings: status.notes })
+    Ok(StartedOperation { name: String::new(), message, pods, warnings: status.notes, hazards })
 }
 
 fn advance(step: &mut OperationStep<'_, '_>) -> TaskResult<()> {

@@ -17,7 +17,7 @@ use copepod_api::{
 use copepod_forecast::{VolumeGroup, local_place};
 use copepod_store::View;
 
-use self::warnings::{doubts_backup, is_in_doubt, lack_of_data, newer_former_copy, warnings};
+use self::warnings::{doubts_backup, is_in_doubt, lack_of_data, newer_former_copy, side_effects, warnings};
 use crate::{
     cluster::{check_free, is_reporting, node_key, records, volume_names},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
@@ -100,7 +100,13 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
             plan.warnings.extend(warning);
         }
         match &plan.source {
-            Some(source) => plan.warnings.extend(warnings(view, group, source, is_running)),
+            Some(source) => {
+                plan.warnings.extend(warnings(view, group, source, is_running));
+                let others = side_effects(view, group);
+                plan.hazards = [plan.lost_writes(), others.clone()].concat();
+                // A client of the previous release reads only the warnings.
+                plan.warnings.extend(others.iter().map(|hazard| format!("this would {}", hazard.effect)));
+            }
             None => plan.problem = Some(lack_of_data(view, group, is_running)),
         }
     }

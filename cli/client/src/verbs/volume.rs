@@ -54,7 +54,7 @@ pub enum VolumeCommand {
     /// Fail over volumes to their standby copies
     ///
     /// Use this command to restart pods elsewhere when their node is down. Writes that have not reached the standby are
-    /// lost. The command shows the time after which writes are lost and asks for confirmation.
+    /// lost. The command shows the time after which writes are lost, and needs your consent.
     ///
     /// A scheduled backup is used if it is newer than the standby, or if there is no standby. The old node keeps its
     /// copy until you delete the copy. Do not promote a single member of a replicated database.

@@ -2,6 +2,7 @@
 
 use copepod_api::{
     Timestamp,
+    hazards::Hazard,
     standby::{PlannedPromotion, PromotionRequest, PromotionSource},
     time::{format_age, rfc3339},
     volume_operations::OperationSpec,
@@ -10,6 +11,7 @@ use serde_json::json;
 
 use crate::{
     connection::Client,
+    consent::Consent,
     error::{CliError, CliResult, ErrorContext},
     output::{plain, with_progress},
     volumes::volume_operations,
@@ -25,7 +27,7 @@ pub async fn plan(client: &Client, request: &PromotionRequest) -> CliResult<Vec<
 }
 
 /// What would happen and what would be lost, or why nothing can be done.
-pub fn print(planned: &PlannedPromotion) {
+pub fn print(planned: &PlannedPromotion, consent: &Consent) {
     let outcome = match &planned.source {
         Some(PromotionSource { node, taken, backup }) => {
             let data = backup.as_ref().map_or("its standby".to_owned(), |(_, id)| format!("backup {id}"));
@@ -35,7 +37,16 @@ pub fn print(planned: &PlannedPromotion) {
         None => format!("cannot be promoted: {}", planned.problem.as_deref().unwrap_or_default()),
     };
     println!("{}", plain(&format!("{} {outcome}", planned.label())));
-    planned.warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+
+    // Otherwise the question or the refusal has them.
+    if planned.lost_writes().iter().all(|hazard| consent.covers(hazard)) {
+        planned.warnings.iter().for_each(|warning| eprintln!("note: {}", plain(warning)));
+    }
+}
+
+/// A leader of the previous release lists no hazards, but its promotions lose writes too.
+pub fn hazards(planned: &PlannedPromotion) -> Vec<Hazard> {
+    if planned.hazards.is_empty() { planned.lost_writes() } else { planned.hazards.clone() }
 }
 
 pub async fn carry_out(client: &Client, planned: &PlannedPromotion) -> CliResult {
@@ -44,4 +55,21 @@ pub async fn carry_out(client: &Client, planned: &PlannedPromotion) -> CliResult
         return Err(CliError::new(format!("{label} has neither a standby nor a backup")));
     };
     volume_operations::run(client, &planned.namespace, &spec, &label).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_of_the_previous_release_loses_writes_unless_it_has_no_source() {
+        let ids = |source: serde_json::Value| {
+            let plan = json!({"namespace": "shop", "claims": ["data", "wal"], "from": "n1", "source": source});
+            Vec::from_iter(hazards(&serde_json::from_value(plan).unwrap()).iter().map(|it| it.id.to_string()))
+        };
+
+        let standby = json!({"node": "n2", "taken": "2030-01-01T00:00:00Z"});
+        assert_eq!(ids(standby), ["loses-writes:shop/data", "loses-writes:shop/wal"]);
+        assert!(ids(json!(null)).is_empty());
+    }
 }

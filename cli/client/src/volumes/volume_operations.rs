@@ -3,7 +3,6 @@
 //! The leader carries an operation out whether or not a command follows it. Ctrl-C cancels it; a closed terminal does not.
 
 pub mod interruption;
-pub mod restarts;
 mod watch;
 
 use std::time::Duration;

@@ -7,13 +7,18 @@ use std::{
 };
 
 use clap::Args;
-use copepod_api::{Timestamp, time::rfc3339};
+use copepod_api::{
+    Timestamp,
+    hazards::{Hazard, HazardKind},
+    time::rfc3339,
+};
 use copepod_archive::size_for_people;
 use copepod_backup::{BackupCatalog, BackupDestination, BackupManifest};
 use copepod_client::{
+    consent::Consent,
     error::{CliError, CliResult, ErrorContext},
     output::abridged,
-    verbs::admin::backups::{RepositoryArgs, ScheduledBackupsArgs, confirm_deletion},
+    verbs::admin::backups::{RepositoryArgs, ScheduledBackupsArgs},
 };
 use tokio::runtime::Handle;
 
@@ -52,12 +57,12 @@ pub struct BackupDeleteArgs {
     /// IDs of the backups to delete, as shown by `copepod backup list`
     #[arg(value_name = "ID", required = true)]
     ids: Vec<String>,
-    /// Delete the backups even if they contain the last copy of a PVC
+    /// Delete the backups even if they contain the last copy of a PVC (the hazard deletes-data)
     #[arg(long)]
     force: bool,
-    /// Do not ask for confirmation
-    #[arg(long)]
-    yes: bool,
+    /// Accepts nothing. Scripts for the previous release pass it
+    #[arg(long = "yes", hide = true)]
+    _yes: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -141,9 +146,9 @@ fn print_claims(catalog: &BackupCatalog) {
     }
 }
 
-pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
-    let BackupDeleteArgs { place, mut ids, force, yes, repository } = wanted;
-    let repository = location::open(&repository, &place, runtime)?;
+pub fn delete(wanted: BackupDeleteArgs, consent: &Consent, runtime: Handle) -> CliResult {
+    let BackupDeleteArgs { place, mut ids, force, repository, .. } = wanted;
+    let repository = location::open(&repository, &place, runtime.clone())?;
     let catalog = repository.catalog().context(place.display())?;
     ids.sort();
     ids.dedup();
@@ -152,17 +157,13 @@ pub fn delete(wanted: BackupDeleteArgs, runtime: Handle) -> CliResult {
             CliError::new(format!("{}: no such backup: {id}", place.display())).hint("see `copepod backup list`")
         );
     }
-    let lost = Vec::from_iter(catalog.lost_without(&ids)).join(", ");
-    if !lost.is_empty() {
-        if !force {
-            return Err(CliError::new(format!("this would delete the last copy of {lost}; nothing was deleted"))
-                .hint("add --force if that data is no longer needed"));
-        }
-        eprintln!("deleting the last copy of {lost}");
+
+    if force {
+        consent.imply(&[HazardKind::DeletesData]);
     }
-    if !confirm_deletion(&place.to_string_lossy(), &ids, yes)? {
-        return Err(CliError::new("nothing was deleted"));
-    }
+    let lost = catalog.lost_without(&ids).into_iter();
+    let hazards = lost.map(|it| Hazard::new(HazardKind::DeletesData, &it, format!("delete the last copy of {it}")));
+    runtime.block_on(consent.obtain(hazards.collect(), async { place.display().to_string() }))?;
 
     let summary = repository.delete(&ids, Timestamp::now()).context("failed to delete backups or their data")?;
     summary.lines().iter().for_each(|line| println!("{line}"));

@@ -8,7 +8,7 @@ use clap::Args;
 use copepod_api::{backups::RepositoryAccess, json::text_at, resource::BACKUP_SCHEDULES};
 use copepod_backup::{BackupCatalog, BackupDestination, BackupRepository, ClusterLineage, ObjectSource};
 use copepod_client::{
-    connection::{Global, connect, streams::terminal::require_on_terminal},
+    connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
     os::limited_input,
     verbs::admin::backups::{RepositoryArgs, check_may_change_schedule, set_schedule_password},
@@ -31,10 +31,9 @@ pub struct PasswordChangeArgs {
     /// Do not connect to a cluster or update its backup schedules
     #[arg(long)]
     no_cluster: bool,
-    /// Update backup schedules without asking for confirmation. Each updated schedule takes a backup and deletes
-    /// expired backups
-    #[arg(long)]
-    yes: bool,
+    /// Accepts nothing. Scripts for the previous release pass it
+    #[arg(long = "yes", hide = true)]
+    _yes: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -69,9 +68,6 @@ fn change(wanted: &PasswordChangeArgs, cluster: Option<&RemoteCluster>, runtime:
     if let Some((cluster, name)) = cluster.zip(schedules.first()) {
         runtime.block_on(check_may_change_schedule(&cluster.client, name))?;
     }
-
-    let heading = "unless suspended, these schedules will take a backup now and delete their expired backups";
-    require_on_terminal(heading, &schedules, wanted.yes)?;
 
     if !is_changed {
         repository = repository.change_password(password).context(place)?;

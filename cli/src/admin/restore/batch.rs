@@ -9,15 +9,13 @@ use std::{
     io, mem,
 };
 
-use copepod_api::volume_operations::OperationSpec;
+use copepod_api::{
+    hazards::{Hazard, HazardId, HazardKind},
+    volume_operations::OperationSpec,
+};
 use copepod_archive::TreeTotals;
 use copepod_backup::{BackupReader, SavedVolume};
-use copepod_client::{
-    connection::streams::terminal::require_consent,
-    error::{CliError, CliResult},
-    output::plain,
-    volumes::volume_operations::restarts,
-};
+use copepod_client::{error::CliResult, output::plain};
 
 use super::{
     choice::OpenedBackup,
@@ -116,36 +114,34 @@ impl<'a> RestoreBatch<'a> {
         batch
     }
 
-    /// Asks before pods are restarted, or get volumes from different moments. Only a person can agree to a restart here.
-    pub fn confirm(&mut self, backup: &OpenedBackup, yes: bool) -> CliResult {
-        let VolumeRestore { cluster, options, .. } = self.restore;
-        let mut consequences = Vec::new();
+    /// Lists the hazards of all groups. The batch may run only once they are accepted, because it then restarts pods.
+    pub fn review(&mut self, backup: &OpenedBackup) -> Vec<Hazard> {
+        let mut hazards = Vec::new();
+        let mut planned = Vec::new();
+        let mut restored = BTreeSet::new();
         for group in self.groups.iter_mut().filter(|group| group.failed.is_none()) {
+            let targets = Vec::from_iter(group.spec.claims.iter().map(|claim| format!("{}/{claim}", group.namespace)));
+            restored.extend(targets.iter().map(|target| HazardId::new(HazardKind::InconsistentData, target)));
+
             let sources = group.labels.iter().filter_map(|label| backup.sources.get(label));
             if BTreeSet::from_iter(sources.map(|source| &source.id)).len() > 1 {
-                consequences.push(format!(
-                    "warning: {} are mounted together, but their newest good copies are in different backups; --id \
-                     selects one backup",
-                    group.labels.join(" and ")
-                ));
+                let labels = group.labels.join(" and ");
+                let effect = format!("restore {labels}, which are mounted together, from different backups");
+                hazards.extend(targets.iter().map(|target| {
+                    Hazard::new(HazardKind::InconsistentData, target, &effect).with_fix("select one backup with --id")
+                }));
             }
 
             // The restore itself reports a refusal.
-            if !options.check
-                && restarts::can_ask(yes)
-                && let Ok(plan) = self.restore.dry_run(&group.namespace, &group.spec)
-            {
-                group.spec.consent.in_use |= !plan.pods.is_empty();
-                consequences.extend(restarts::consequences(&group.namespace, &plan));
+            if let Ok(plan) = self.restore.dry_run(&group.namespace, &group.spec) {
+                group.spec.consent.in_use |= plan.has_downtime() && !self.restore.options.check;
+                planned.extend(plan.hazards);
             }
         }
 
-        if consequences.is_empty() {
-            return Ok(());
-        }
-        let heading = format!("cluster {}", cluster.runtime.block_on(cluster.client.cluster()));
-        require_consent(&heading, &consequences, yes || options.check)
-            .map_err(|error| CliError { message: "no volume was restored from the backup".to_owned(), ..error })
+        // The leader plans each group alone, and does not know that another one restores the PVC that it leaves out.
+        hazards.extend(planned.into_iter().filter(|hazard| !restored.contains(&hazard.id)));
+        hazards
     }
 
     /// A copy that is not good is restored too, because it may be all there is, and fails the command.

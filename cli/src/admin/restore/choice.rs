@@ -15,6 +15,7 @@ use copepod_backup::{
     BackupCatalog, BackupManifest, BackupReader, BackupStreamReader, ClaimCopy, ClusterLineage, ENCRYPTED_BEGINNING,
     STREAM_BEGINNING, SavedImage, SavedVolume,
 };
+use copepod_client::consent::Consent;
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_client::verbs::admin::backups::RepositoryArgs;
 use copepod_control_plane::{BackupError, SavedState};
@@ -37,9 +38,8 @@ pub struct BackupChoice {
     /// The password of a file, which may be opened twice. The password may come from a pipe, so it is read only once.
     #[arg(skip)]
     file_password: OnceLock<Option<String>>,
-    /// Whether a restored cluster's backups are read without asking.
     #[arg(skip)]
-    pub(super) is_confirmed: bool,
+    pub(super) consent: Consent,
 }
 
 /// What a command reads of a repository.
@@ -147,7 +147,7 @@ impl BackupChoice {
         if !is_repository(&self.file) {
             return self.open_file();
         }
-        let repository = location::open(&self.repository, &self.file, runtime)?;
+        let repository = location::open(&self.repository, &self.file, runtime.clone())?;
         let catalog = repository.catalog().context(self.file.display())?;
         let backup = self.backup_in(&catalog)?;
         let (selector, cluster) = match scope {
@@ -164,7 +164,8 @@ impl BackupChoice {
         }
         let is_forked = catalog.manifests.iter().any(|other| other.lineage.restores != backup.lineage.restores);
         if let Some(restore) = backup.lineage.restores.last().filter(|_| is_forked && !is_one && cluster.is_none()) {
-            writers::confirm_successor(&catalog, restore, self.is_confirmed)?;
+            let hazard = writers::successor_hazard(&catalog, &backup.id, restore);
+            runtime.block_on(self.consent.obtain(vec![hazard], async { self.file.display().to_string() }))?;
         }
 
         let is_eligible = |copy: &&ClaimCopy<'_>| {

@@ -19,12 +19,8 @@ use copepod_api::{
 };
 use copepod_backup::{ClusterLineage, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
-    connection::streams::terminal::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
-    volumes::{
-        volume_copies,
-        volume_operations::{self, restarts},
-    },
+    volumes::{volume_copies, volume_operations},
 };
 use serde_json::Value;
 
@@ -48,7 +44,8 @@ pub(super) struct DataRestore {
     pub selector: ClaimSelector,
     /// If there are any, only their volumes are restored.
     pub lost_nodes: Vec<String>,
-    pub is_confirmed: bool,
+    /// All hazards of giving up nodes are accepted.
+    pub accepts_lost_nodes: bool,
     pub is_rehearsal: bool,
 }
 
@@ -90,17 +87,30 @@ impl DataRestore {
         self.read_sizes(&mut backup)?;
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         let saved_groups = self.saved_groups(&mut backup, &selected);
-        self.confirm_overwrites(&backup, &deleted)?;
         self.check_none_busy(&selected, &deleted)?;
-        let (lost, consent) = self.give_up_nodes(&mut backup, &deleted)?;
+        let lost = self.plan_lost_nodes(&mut backup, &deleted)?;
+
+        let plan = |backup: &OpenedBackup, without: &[String]| -> CliResult<_> {
+            let storage = self.storage(&selected, without)?;
+            let planned = self.plan_volumes(backup, &storage, &lost, &deleted);
+            let groups = batch::merge_overlapping([storage.copies.groups.clone(), saved_groups.clone()].concat());
+            let batch = RestoreBatch::new(&self.volumes, planned, &groups, &|label| storage.claims.contains_key(label));
+            Ok((storage, batch))
+        };
+        let obtain_consent = |hazards| cluster.runtime.block_on(cluster.client.obtain_consent(hazards));
+        if !lost.is_empty() {
+            let (_, mut preview) = plan(&backup, &lost.names)?;
+            obtain_consent([lost.hazards.clone(), preview.review(&backup)].concat())?;
+            if !self.volumes.options.check {
+                lost.give_up(&self.volumes)?;
+            }
+        }
+        let (storage, mut batch) = plan(&backup, &[])?;
+        obtain_consent(batch.review(&backup)).map_err(|error| lost.explain_late_refusal(error))?;
+
         let wanted = images::of_named_namespaces(&mut backup, &self.selector);
         // Pods whose volumes come back should find their images, but a file has those last.
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup, &wanted));
-        let storage = self.storage(&selected)?;
-        let planned = self.plan_volumes(&backup, &storage, &lost, &deleted);
-        let groups = batch::merge_overlapping([storage.copies.groups.clone(), saved_groups].concat());
-        let mut batch = RestoreBatch::new(&self.volumes, planned, &groups, &|label| storage.claims.contains_key(label));
-        batch.confirm(&backup, self.is_confirmed)?;
         let volumes = batch.run(&mut backup);
         let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup, &wanted));
         let found = match &images {
@@ -114,7 +124,7 @@ impl DataRestore {
         }
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&batch.restored, &storage);
-        first_error([consent.and_then(|()| lost.check_none_left()), volumes, kept, images.map(drop), unsaved, found])
+        first_error([lost.check_none_left(), volumes, kept, images.map(drop), unsaved, found])
     }
 
     /// A namesake counts even if it has no backup, because the user may mean that one. It does not count if it is the target.
@@ -214,37 +224,6 @@ impl DataRestore {
         Ok(())
     }
 
-    /// Lists the volumes whose files will be replaced, and asks. Lost nodes have their own list and question.
-    fn confirm_overwrites(&self, backup: &OpenedBackup, deleted: &BTreeMap<String, &str>) -> CliResult {
-        let VolumeRestore { cluster, options, .. } = &self.volumes;
-        if !options.overwrite || options.check || !self.lost_nodes.is_empty() {
-            return Ok(());
-        }
-
-        let claims = self.list(&PERSISTENT_VOLUME_CLAIMS)?;
-        let may_restart = options.in_use || restarts::can_ask(self.is_confirmed);
-        let mut replaced = Vec::new();
-        for saved in self.selected(backup) {
-            let target = self.volumes.target(&saved).label();
-            if claims.get(&target).is_none_or(|claim| claim["status"]["phase"] != "Bound") {
-                continue;
-            }
-
-            let is_refused = !may_restart && self.volumes.needs_restart(&saved);
-            if !is_refused && saved.failure.is_none() && !deleted.contains_key(&saved.label()) {
-                replaced.push(overwrites::describe(&target, &saved, backup));
-            }
-        }
-
-        let name = cluster.runtime.block_on(cluster.client.cluster());
-        let fate = if options.discards { "permanently deleted and replaced" } else { "overwritten" };
-        require_on_terminal(
-            &format!("cluster {name}: the files of these PVCs will be {fate}"),
-            &replaced,
-            self.is_confirmed,
-        )
-    }
-
     /// Reads the backup an extra time, if it does not record its sizes or has to be verified first.
     fn read_sizes(&self, backup: &mut OpenedBackup) -> CliResult {
         let discards = self.volumes.options.discards;
@@ -310,19 +289,22 @@ impl DataRestore {
         Ok(objects.into_iter().map(|object| (label(&object), object)).collect())
     }
 
-    fn storage(&self, selected: &[SavedVolume]) -> CliResult<ClusterStorage> {
-        let mut query = CopyQuery::default();
+    /// Reads the storage as it would be `without` some nodes. Such a preview omits the spare copies, so that the advice
+    /// about them is printed once.
+    fn storage(&self, selected: &[SavedVolume], without: &[String]) -> CliResult<ClusterStorage> {
+        let mut query = CopyQuery { without: without.to_vec(), ..CopyQuery::default() };
         for target in selected.iter().map(|saved| self.volumes.target(saved)) {
             query.grouped.entry(target.namespace).or_default().push(target.name);
         }
 
         let cluster = &self.volumes.cluster;
         let copies = cluster.runtime.block_on(volume_copies::report(&cluster.client, &query))?;
-        let spare = copies.copies.iter().filter(|copy| !copy.is_empty).filter(|copy| match copy.state {
-            CopyState::Deleted => true,
-            CopyState::Standby => copies.volumes.get(&copy.handle) != Some(&VolumeStanding::Intact),
-            _ => false,
-        });
+        let spare =
+            copies.copies.iter().filter(|copy| !copy.is_empty && without.is_empty()).filter(|copy| match copy.state {
+                CopyState::Deleted => true,
+                CopyState::Standby => copies.volumes.get(&copy.handle) != Some(&VolumeStanding::Intact),
+                _ => false,
+            });
         Ok(ClusterStorage {
             spare_copies: spare.cloned().collect(),
             claims: self.list(&PERSISTENT_VOLUME_CLAIMS)?,
@@ -368,43 +350,25 @@ impl DataRestore {
         format!("to bring it back: {} -n {namespace} --volumes metadata.name={name}", self.choice.command())
     }
 
-    /// The nodes whose volumes go elsewhere. The inner error says that the user has not agreed to that, and leaves the
-    /// rest of the restore to be done.
-    fn give_up_nodes(
-        &self,
-        backup: &mut OpenedBackup,
-        deleted: &BTreeMap<String, &str>,
-    ) -> CliResult<(LostNodes, CliResult)> {
+    /// Returns the nodes whose volumes go elsewhere.
+    fn plan_lost_nodes(&self, backup: &mut OpenedBackup, deleted: &BTreeMap<String, &str>) -> CliResult<LostNodes> {
         let mut lost = match () {
             () if !self.lost_nodes.is_empty() => LostNodes::named(&self.volumes, &self.lost_nodes)?,
             () if self.is_whole_cluster() => LostNodes::found(&self.volumes)?,
             () => LostNodes::default(),
         };
         if lost.is_empty() {
-            return Ok((lost, Ok(())));
+            return Ok(lost);
         }
-        for (label, why) in deleted.iter().filter(|(label, _)| lost.has(label)) {
-            println!("{label} cannot be restored: {why}");
-        }
-        lost.without(&|label| deleted.contains_key(label));
+        deleted.iter().for_each(|(label, why)| lost.strand(label, why));
         lost.plan(&self.volumes, backup)?;
-        // The nodes that a rehearsal is missing are production's, and nobody should be asked to switch those off.
-        let is_confirmed = self.is_confirmed || self.is_rehearsal && self.lost_nodes.is_empty();
-        if self.volumes.options.check || lost.give_up(&self.volumes, is_confirmed)? {
-            return Ok((lost, Ok(())));
+
+        // Without a hazard there is no question, and the restore does not need to delete nodes that nobody has chosen.
+        if lost.hazards.is_empty() && self.lost_nodes.is_empty() && !self.accepts_lost_nodes {
+            eprintln!("note: no node is given up; start them, or if they are gone for good, use {}", lost.as_flags());
+            return Ok(LostNodes::default());
         }
-        if !self.lost_nodes.is_empty() {
-            return Err(CliError::new("nothing was changed")
-                .hint("where standard input is not a terminal, pass --yes to confirm"));
-        }
-        let hint =
-            format!("start them; or, if they are gone for good, add --yes, or name some with {}", lost.as_flags());
-        lost.without(&|_| true);
-        let refusal = lost.check_none_left().map_err(|error| error.hint(&hint));
-        if refusal.is_ok() {
-            eprintln!("note: no node was given up; {hint}");
-        }
-        Ok((lost, refusal))
+        Ok(lost)
     }
 
     /// Returns how many of the cluster's images the backup has.

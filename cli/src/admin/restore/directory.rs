@@ -19,7 +19,6 @@ use copepod_archive::RestoreOptions;
 use copepod_backup::{BackupReader, SavedVolume};
 use copepod_base::Durability;
 use copepod_client::{
-    connection::streams::terminal::require_on_terminal,
     error::{CliError, CliResult, ErrorContext},
     output::counted,
 };
@@ -27,9 +26,8 @@ use copepod_control_plane::SavedState;
 use tokio::runtime::Handle;
 
 use super::{
-    choice::{BackupChoice, OpenedBackup, RestoreScope},
+    choice::{BackupChoice, RestoreScope},
     outcomes::{VolumeOutcome, each_volume, first_error},
-    overwrites,
 };
 use crate::admin::local_room;
 
@@ -44,7 +42,6 @@ pub(super) struct DirectoryRestore {
     pub selector: ClaimSelector,
     pub has_volumes: bool,
     pub overwrite: bool,
-    pub is_confirmed: bool,
 }
 
 impl DirectoryRestore {
@@ -66,7 +63,6 @@ impl DirectoryRestore {
             return self.write_namespaces(state, &BTreeSet::new());
         }
         backup.check_has_claims(&self.selector)?;
-        self.confirm_overwrites(&backup)?;
 
         let is_chosen = |volume: &SavedVolume| volume.is_selected_by(&self.selector);
         let namespaces = backup.reader.claims().into_iter().filter(is_chosen).map(|claim| claim.namespace).collect();
@@ -82,23 +78,6 @@ impl DirectoryRestore {
         self.selector.names_namespaces()
             && self.selector.takes_whole_namespaces()
             && !claims.any(|claim| self.selector.covers(claim.key.namespace()))
-    }
-
-    fn confirm_overwrites(&self, backup: &OpenedBackup) -> CliResult {
-        if !self.overwrite {
-            return Ok(());
-        }
-
-        let mut replaced = Vec::new();
-        for saved in
-            backup.reader.claims().iter().filter(|it| it.is_selected_by(&self.selector) && it.failure.is_none())
-        {
-            let root = self.directory.join(saved.label());
-            if fs::read_dir(&root).is_ok_and(|mut entries| entries.next().is_some()) {
-                replaced.push(overwrites::describe(&root.display().to_string(), saved, backup));
-            }
-        }
-        require_on_terminal("the files in these directories will be overwritten", &replaced, self.is_confirmed)
     }
 
     fn extract(&self, backup: &mut dyn BackupReader, volume: &SavedVolume) -> io::Result<VolumeOutcome> {

@@ -4,15 +4,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, IsTerminal},
+    io,
     time::{Duration, Instant},
 };
 
 use copepod_api::{
     FromJson, Timestamp,
     backups::NOT_CONNECTED_SINCE_RESTORE,
+    hazards::{Hazard, HazardKind},
     persistent_volumes,
-    standby::{PlannedPromotion, PromotionRequest},
+    standby::{PlannedPromotion, PromotionRequest, advise_switching_off},
     time::{format_age, rfc3339},
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
 };
@@ -20,7 +21,7 @@ use copepod_archive::MoveRequest;
 use copepod_backup::SavedVolume;
 use copepod_client::{
     cluster::workloads::{condition, is_ready},
-    connection::streams::terminal,
+    consent::{Consent, ConsentMode},
     error::{CliError, CliResult, if_found},
     output::plain,
     volumes::{promotions, volume_copies, volume_moves},
@@ -47,7 +48,9 @@ struct LostVolume {
 
 #[derive(Default)]
 pub struct LostNodes {
-    names: Vec<String>,
+    pub names: Vec<String>,
+    /// The harms of giving them up.
+    pub hazards: Vec<Hazard>,
     /// Those that still have a Node.
     existing: Vec<String>,
     /// By `NAMESPACE/CLAIM`.
@@ -113,14 +116,19 @@ impl LostNodes {
         self.names.is_empty()
     }
 
-    /// Leaves out the volumes with these labels.
-    pub fn without(&mut self, is_unwanted: &dyn Fn(&str) -> bool) {
-        let n_volumes = self.volumes.len();
-        self.settled.extend(self.volumes.keys().filter(|label| is_unwanted(label)).cloned());
-        self.volumes.retain(|label, _| !is_unwanted(label));
-        self.n_left += n_volumes - self.volumes.len();
-        let dropped = self.promotions.extract_if(.., |planned| labels(planned).any(|label| is_unwanted(&label)));
-        self.n_left += dropped.map(|planned| planned.claims.len()).sum::<usize>();
+    /// Leaves out a volume that cannot be restored, if it is on one of these nodes.
+    pub fn strand(&mut self, label: &str, why: &str) {
+        if let Some(volume) = self.volumes.remove(label) {
+            self.leave_behind(label, &volume, why);
+        }
+    }
+
+    fn leave_behind(&mut self, label: &str, volume: &LostVolume, why: &str) {
+        println!("{label} cannot be restored: {}", plain(why));
+        let effect = format!("give up node {} with the data of PVC {label}, which is not restored", volume.lost_node);
+        self.hazards.push(Hazard::new(HazardKind::StrandsData, label, effect));
+        self.settled.insert(label.to_owned());
+        self.n_left += 1;
     }
 
     /// Prints what each volume would be restored from, and where. Keeps the volumes that can be.
@@ -157,9 +165,7 @@ impl LostNodes {
                 _ => planned.and_then(|planned| planned.problem.clone()),
             };
             if let Some(why) = obstacle {
-                println!("{label} cannot be restored: {}", plain(&why));
-                self.settled.insert(label);
-                self.n_left += 1;
+                self.leave_behind(&label, &volume, &why);
                 continue;
             }
             let age = format_age(taken, Timestamp::now());
@@ -169,10 +175,16 @@ impl LostNodes {
             if saved.get(&label).is_some_and(|saved| !saved.is_backup_of(&volume.object)) {
                 println!("  that backup is of an earlier PVC with this name");
             }
+
+            let effect =
+                format!("give up node {}, and lose the writes to PVC {label} since its backup", volume.lost_node);
+            let hazard = Hazard::new(HazardKind::LosesWrites, &label, effect);
+            self.hazards.push(hazard.with_fix(advise_switching_off(&volume.lost_node)));
             self.volumes.insert(label, volume);
         }
         for (what, node) in runtime.block_on(volume_moves::immovable(client, &self.names))? {
-            println!("warning: {what} is lost with {node}");
+            let effect = format!("give up node {node} with {what}");
+            self.hazards.push(Hazard::new(HazardKind::StrandsData, format!("node/{node}"), effect));
         }
         self.existing.iter().for_each(|name| println!("node/{name} would be deleted, and its pods replaced"));
         Ok(())
@@ -204,31 +216,41 @@ impl LostNodes {
                     && !planned.volumes.iter().any(is_awaited)
             }));
         }
-        self.promotions.iter().for_each(promotions::print);
+        self.promotions.iter().for_each(|planned| promotions::print(planned, restore.cluster.client.consent()));
+        // The pods of a lost node are down already.
+        let hazards = self.promotions.iter().flat_map(promotions::hazards);
+        self.hazards.extend(hazards.filter(|hazard| !hazard.id.is_of(HazardKind::Downtime)));
         self.settled.extend(self.promotions.iter().flat_map(labels));
         self.volumes.retain(|label, _| !self.settled.contains(label));
         Ok(())
     }
 
-    /// Asks, unless `is_confirmed`, and promotes the standbys. Returns whether the nodes were given up.
-    pub fn give_up(&self, restore: &VolumeRestore, is_confirmed: bool) -> CliResult<bool> {
-        let verb = if self.names.len() == 1 { "Is" } else { "Are" };
-        let question = format!("Changes since then are lost. {verb} {} switched off for good?", self.names.join(", "));
-        let cluster = restore.cluster.runtime.block_on(restore.cluster.client.cluster());
-        if !(is_confirmed || io::stdin().is_terminal() && terminal::confirm(cluster, &question)?) {
-            return Ok(false);
-        }
+    /// Deletes the nodes, and promotes the standbys. The hazards must have been accepted.
+    pub fn give_up(&self, restore: &VolumeRestore) -> CliResult {
+        // The server's review of the deletion does not know that the volumes are restored, and must not ask again.
+        let consent = Consent::of(Vec::new(), ConsentMode::Refuse);
+        consent.imply(&[HazardKind::StrandsData, HazardKind::Downtime]);
+        let client = restore.cluster.client.with_consent(&consent);
+
         // One may have come back while the question was open.
         let exist = self.names.iter().map(|name| check_not_ready(restore, name)).collect::<CliResult<Vec<bool>>>()?;
         for (name, _) in self.names.iter().zip(exist).filter(|(_, exists)| *exists) {
-            let nodes = restore.cluster.client.api::<Node>(None);
+            let nodes = client.api::<Node>(None);
             restore.cluster.runtime.block_on(nodes.delete(name, &DeleteParams::default()))??;
             println!("node/{name} deleted");
         }
         for planned in &self.promotions {
             restore.cluster.runtime.block_on(promotions::carry_out(&restore.cluster.client, planned))?;
         }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Corrects a refusal for a hazard that has shown only after the nodes were given up.
+    pub fn explain_late_refusal(&self, error: CliError) -> CliError {
+        if self.is_empty() {
+            return error;
+        }
+        CliError { message: format!("after giving up {}, {}", self.names.join(", "), error.message), ..error }
     }
 
     /// `--lost-node a --lost-node b`

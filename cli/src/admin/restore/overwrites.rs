@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{backups::ClaimSelector, time::rfc3339, volume_operations::StoredOperation};
+use copepod_api::{backups::ClaimSelector, volume_operations::StoredOperation};
 use copepod_backup::SavedVolume;
 use copepod_client::{
     error::{CliError, CliResult},
     volumes::volume_operations::involves,
 };
-
-use super::choice::OpenedBackup;
 
 /// Fails if the selector has the name of a PVC but no namespace, and that name exists in several.
 pub(super) fn check_unambiguous(selector: &ClaimSelector, claims: &[SavedVolume]) -> CliResult {
@@ -45,15 +43,6 @@ pub(super) fn check_free(namespace: &str, claims: &[String], operations: &[Store
         }
     }
     Ok(())
-}
-
-/// Returns the line that says what replaces the files of `target`.
-pub(super) fn describe(target: &str, saved: &SavedVolume, backup: &OpenedBackup) -> String {
-    match (backup.sources.get(&saved.label()), saved.taken) {
-        (Some(source), _) => format!("{target}, from {}", source.backup),
-        (None, Some(taken)) => format!("{target}, from a backup taken {}", rfc3339(taken)),
-        (None, None) => target.to_owned(),
-    }
 }
 
 #[cfg(test)]

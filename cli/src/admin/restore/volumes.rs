@@ -102,12 +102,6 @@ impl VolumeRestore {
         self.ask_node(saved, claim, self.options.overwrite, self.options.in_use)
     }
 
-    /// Returns whether the leader confirms that the restore has to restart a pod. A failure confirms nothing.
-    pub fn needs_restart(&self, saved: &SavedVolume) -> bool {
-        let plan = self.spec(saved).and_then(|spec| self.dry_run(&self.target(saved).namespace, &spec));
-        plan.is_ok_and(|plan| !plan.pods.is_empty())
-    }
-
     /// Returns the operation that restores a saved claim as the flags ask.
     pub fn spec(&self, saved: &SavedVolume) -> io::Result<OperationSpec> {
         let size = if self.options.discards {

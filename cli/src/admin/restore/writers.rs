@@ -6,11 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use copepod_api::hazards::{Hazard, HazardKind};
 use copepod_backup::BackupCatalog;
-use copepod_client::{
-    connection::streams::terminal::require_consent,
-    error::{CliError, CliResult},
-};
+use copepod_client::error::{CliError, CliResult};
 
 /// Fails unless all backups belong to the history of the cluster that wrote the newest.
 pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
@@ -25,11 +23,12 @@ pub(super) fn check_single_history(catalog: &BackupCatalog) -> CliResult {
     Err(CliError::new(message).hint("choose one with --id; to end this, delete the other cluster's backups"))
 }
 
-/// Asks whether the copy from `restore` has replaced its original. A test copy looks like a recovery if the
-/// original has taken no backup since.
-pub(super) fn confirm_successor(catalog: &BackupCatalog, restore: &str, yes: bool) -> CliResult {
-    let heading = format!("note: the newest backup is of a restored cluster ({restore}); for its original's, use --id");
-    require_consent(&heading, &newest_backups(catalog), yes)
+/// Returns the hazard of reading the backup `id`, which the copy from `restore` has written. A test copy looks like a
+/// recovery if the original has taken no backup since.
+pub(super) fn successor_hazard(catalog: &BackupCatalog, id: &str, restore: &str) -> Hazard {
+    let effect = format!("read backup {id} of a restored cluster ({restore}), which may be a test copy");
+    let fix = format!("choose the cluster whose backup you want:\n  {}", newest_backups(catalog).join("\n  "));
+    Hazard::new(HazardKind::OtherCluster, id, effect).with_fix(fix)
 }
 
 /// Describes the newest backup of each cluster, for each selection of volumes.

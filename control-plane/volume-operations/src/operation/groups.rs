@@ -3,13 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::volume_copies::{CopyRole, CopyState, StoredCopy};
+use copepod_api::{
+    hazards::{Hazard, HazardKind},
+    volume_copies::{CopyRole, CopyState, StoredCopy},
+};
 use copepod_forecast::{CompanionClaim, companions};
 
 use super::step::OperationStep;
 use crate::inventory::CopyUsers;
 
-/// Warns of each volume that is mounted with one of the `switched` claims and is not among the `covered` ones. Each of
+/// Reports a hazard for each volume that is mounted with one of the `switched` claims and is not among the `covered` ones. Each of
 /// the former comes with the node that its data goes to. `advice` says how to get matching files.
 pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, switched: &[(String, String)], covered: &[String], advice: &str) {
     let mut seen = BTreeSet::from_iter(covered.iter().cloned());
@@ -19,24 +22,22 @@ pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, switched: &[(String, Strin
                 continue;
             }
 
-            let mut warning = format!(
-                "warning: PVC {name} is mounted together with {claim} but keeps its current files, which may not \
-                 match; {advice}"
-            );
+            let namespace = step.namespace;
+            let mut effect =
+                format!("replace the files of PVC {claim}, while PVC {name} of the same pod keeps its current files");
             if own_node != *node {
-                warning.push_str(&format!(
+                effect.push_str(&format!(
                     ". It is on {own_node}, so their pods cannot start until you run `copepod volume move {name} -n \
-                     {} --to {node}`",
-                    step.namespace
+                     {namespace} --to {node}`"
                 ));
             }
-            step.warn(warning);
+            report_mismatch(step, &name, effect, advice);
         }
     }
 }
 
-/// Names the `copies` that other deleted claims of the chosen copy's namespace have left. If their workloads are gone
-/// too, only the user knows which of them belong together.
+/// Reports a hazard if other deleted claims of the chosen copy's namespace have left `copies`. If their workloads are
+/// gone too, only the user knows which of them belong together.
 pub fn warn_of_kept(step: &mut OperationStep<'_, '_>, chosen: &StoredCopy, copies: &[StoredCopy]) {
     let Some(own) = &chosen.marker.claim else { return };
     let users = CopyUsers::of(step.view);
@@ -53,14 +54,17 @@ pub fn warn_of_kept(step: &mut OperationStep<'_, '_>, chosen: &StoredCopy, copie
     }
 
     if !kept.is_empty() {
-        step.warn(format!(
-            "warning: node {} also keeps {}; before you start a pod, adopt each copy that it mounts with `copepod \
-             volume adopt ID -n {}`",
-            chosen.node,
-            kept.join(", "),
-            step.namespace
-        ));
+        let effect = format!("bring back PVC {} without {} on {}", own.name, kept.join(", "), chosen.node);
+        let fix = "before you start a pod, adopt all copies that it mounts with `copepod volume adopt ID ID`";
+        report_mismatch(step, &own.name, effect, fix);
     }
+}
+
+/// Reports a hazard to a dry run. The stored operation keeps it as a note.
+fn report_mismatch(step: &mut OperationStep<'_, '_>, claim: &str, effect: String, fix: &str) {
+    step.warn(format!("warning: this operation will {effect}; {fix}"));
+    let subject = format!("{}/{claim}", step.namespace);
+    step.hazards.push(Hazard::new(HazardKind::InconsistentData, subject, effect).with_fix(fix));
 }
 
 /// Returns the one of `candidates` that has the files from the same moment as `chosen`. `rivals` are all copies of the

@@ -4,12 +4,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use copepod_api::{
     Key, Object, Request, RequestAction,
-    json::{remove, text_at},
+    hazards::{Hazard, HazardKind},
+    json::{list_at, remove, text_at},
     k8s_openapi::api::core::v1::Pod,
     resource::PODS,
     volume_operations::{OperationPhase, StoredOperation},
 };
 use copepod_controllers::storage::claim_users;
+use copepod_forecast::workload_of;
 use serde_json::json;
 
 use super::step::OperationStep;
@@ -31,6 +33,39 @@ pub fn bound(step: &OperationStep<'_, '_>, claims: &[String]) -> Vec<Arc<Object>
     let pods = claims.iter().flat_map(|claim| claim_users::pods_of(step.view, step.namespace, claim));
     let by_key = BTreeMap::from_iter(pods.filter(|pod| pod.node.is_some()).map(|pod| (&pod.key, pod)));
     by_key.into_values().cloned().collect()
+}
+
+/// Returns the hazards of restarting these pods for a restore that has no consent to that. A pod without a running
+/// container is down already.
+pub fn downtime(step: &OperationStep<'_, '_>, names: &[String]) -> Vec<Hazard> {
+    if step.spec.consent.in_use {
+        return Vec::new();
+    }
+
+    let namespace = step.namespace;
+    let is_running = |pod: &Object| {
+        let lists = ["status.initContainerStatuses", "status.containerStatuses"];
+        lists.into_iter().flat_map(|path| list_at(pod.value(), path)).any(|it| it["state"]["running"].is_object())
+    };
+    let mut hazards = Vec::new();
+    for name in names {
+        let Some(pod) = step.view.object(&Key::new(PODS, namespace, name.as_str())).filter(|it| is_running(it)) else {
+            continue;
+        };
+        let effect = if runs_once(pod) {
+            format!("delete the pod {namespace}/{name}, which runs only once and is not replaced")
+        } else {
+            format!("restart the pod {namespace}/{name} once the files have arrived")
+        };
+        let subject = format!("{namespace}/{}", workload_of(step.view, pod).name);
+        let fix = "stop the pods that use the volume first, or allow their restart with --in-use";
+        hazards.push(Hazard::new(HazardKind::Downtime, subject, effect).with_fix(fix));
+    }
+    hazards
+}
+
+fn runs_once(pod: &Object) -> bool {
+    pod.meta.controller().is_none() && matches!(text_at(pod.value(), "spec.restartPolicy"), "Never" | "OnFailure")
 }
 
 /// Fails if the operation has been waiting for too long with its pods held.
@@ -78,7 +113,7 @@ pub fn plan_replacement(step: &mut OperationStep<'_, '_>, pod: &Object) -> bool 
         return owner.kind != "Job";
     }
     // A task that ran again would repeat its changes on the restored data.
-    if matches!(text_at(pod.value(), "spec.restartPolicy"), "Never" | "OnFailure") {
+    if runs_once(pod) {
         step.warn(format!("warning: pod {} runs only once, and is deleted without a replacement", pod.key.name()));
         return false;
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use copepod_api::{
     Request, RequestAction, TypedObject,
+    hazards::Hazard,
     json::set_field,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     persistent_volumes::SELECTED_NODE_ANNOTATION,
@@ -38,6 +39,8 @@ pub struct OperationStep<'s, 'a> {
     pub spec: &'s OperationSpec,
     pub status: OperationStatus,
     pub requests: Vec<Request>,
+    /// What a dry run reports. They are not stored.
+    pub hazards: Vec<Hazard>,
 }
 
 impl<'s, 'a> OperationStep<'s, 'a> {
@@ -52,6 +55,7 @@ impl<'s, 'a> OperationStep<'s, 'a> {
             spec,
             status: status.clone(),
             requests: Vec::new(),
+            hazards: Vec::new(),
         }
     }
 

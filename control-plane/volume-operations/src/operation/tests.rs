@@ -488,6 +488,9 @@ fn a_silent_repository_does_not_prevent_the_promotion_of_a_standby() {
 
     assert!(plan.source.is_some_and(|source| source.backup.is_none()));
     assert!(plan.warnings.iter().any(|warning| warning.contains("not responding")), "{:?}", plan.warnings);
+
+    assert_eq!(plan.hazards[0].id.as_str(), "loses-writes:shop/data");
+    assert!(plan.hazards[0].fix.as_ref().is_some_and(|fix| fix.contains("not responding")), "{:?}", plan.hazards);
 }
 
 #[test]
@@ -812,4 +815,25 @@ fn a_failed_adoption_records_its_event_in_the_transaction_that_releases_the_clai
     });
     assert!(has_event, "{requests:?}");
     assert!(requests.iter().any(|request| request.target.resource == PERSISTENT_VOLUME_CLAIMS), "{requests:?}");
+}
+
+#[test]
+fn a_restore_causes_downtime_only_for_a_running_pod_and_without_consent() {
+    for (kind, state, expected) in [
+        ("restore", "running", vec!["downtime:shop/db"]),
+        ("restore", "waiting", vec![]),
+        ("restore in use", "running", vec![]),
+    ] {
+        let mut scene = Scene::new(kind);
+        let status = json!({"containerStatuses": [{"name": "db", "restartCount": 1, "state": {state: {}}}]});
+        scene.add(PODS, "shop", "db", json!({"spec": {"containers": []}, "status": status}));
+
+        let (view, operation) = (scene.view(), scene.operation());
+        let mut hazards = Vec::new();
+        let mut tasks = scene.table.begin(&view, Timestamp::UNIX_EPOCH, scene.uptime);
+        tasks.run("op", |turn| {
+            hazards = super::pods::downtime(&super::OperationStep::new(turn, &operation), &["db".to_owned()]);
+        });
+        assert_eq!(Vec::from_iter(hazards.iter().map(|hazard| hazard.id.as_str())), expected, "{kind}, {state}");
+    }
 }

@@ -2,6 +2,7 @@
 
 use copepod_api::{
     Key, Timestamp,
+    hazards::{Hazard, HazardKind},
     resource::PERSISTENT_VOLUME_CLAIMS,
     standby::{PromotionSource, StandbyReason, StandbyStatus},
     time::rfc3339,
@@ -38,27 +39,40 @@ pub fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_r
         ));
     }
 
-    let claims = Vec::from_iter(group.volumes.keys().cloned());
-    if let Ok(whole) = VolumeGroup::of(view, &group.namespace, &claims) {
-        for claim in whole.volumes.keys().filter(|claim| !claims.contains(claim)) {
-            warnings.push(format!(
-                "PVC {claim} was not copied with it; pods that mount both wait until both are on one node"
-            ));
-        }
-    }
-
     // A node that has failed to list its standby can still be chosen as the target of a backup.
     let mut unused = statuses(view, group).filter(|it| source.backup.is_some() || it.node.as_ref() != Some(node));
     let later = unused.find(|status| status.taken > Some(*taken));
     warnings.extend(
         later.and_then(|it| it.node).map(|other| format!("node {other} has a newer standby, and does not answer")),
     );
-    let bare = group.pods.values().filter(|pod| pod.node.is_some() && pod.meta.controller().is_none());
-    warnings.extend(bare.map(|pod| format!("pod {} has no controller; create it again afterwards", pod.key.name())));
     if StandbyNodeState::of(view, node) == Some(StandbyNodeState::Fit) {
         warnings.extend(group.place(view, Some(node), &[]).err());
     }
     warnings
+}
+
+/// Lists the hazards of a promotion apart from the writes that it loses.
+pub fn side_effects(view: &View, group: &VolumeGroup) -> Vec<Hazard> {
+    let namespace = &group.namespace;
+    let mut hazards = Vec::new();
+
+    let claims = Vec::from_iter(group.volumes.keys().cloned());
+    if let Ok(whole) = VolumeGroup::of(view, namespace, &claims) {
+        for claim in whole.volumes.keys().filter(|claim| !claims.contains(claim)) {
+            let effect = format!(
+                "separate PVC {namespace}/{claim} from {}; pods that mount both wait until both are on one node",
+                claims.join(", ")
+            );
+            hazards.push(Hazard::new(HazardKind::InconsistentData, format!("{namespace}/{claim}"), effect));
+        }
+    }
+
+    for pod in group.pods.values().filter(|pod| pod.node.is_some() && pod.meta.controller().is_none()) {
+        let label = format!("{namespace}/{}", pod.key.name());
+        let effect = format!("delete the pod {label}, which has no controller to replace it");
+        hazards.push(Hazard::new(HazardKind::Downtime, label, effect).with_fix("create the pod again afterwards"));
+    }
+    hazards
 }
 
 /// A move leaves a copy behind for a day. Names it if it is from after `taken`, the time of what the volume would go on with.

@@ -76,7 +76,7 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
     assert!(second.contains("default/data-db-0: 2 files, 2.3 MiB") && second.contains(" 0 bytes stored"), "{second}");
     assert!(cluster.ok(&["restore", &repository, "--check"]).contains("default/data-db-0: 2 files"));
     let refusal = cluster.fails(&["restore", &repository, "--volumes", "all", "--overwrite"]);
-    assert!(refusal.contains("pod db-0 is using it"), "{refusal}");
+    assert!(refusal.contains("--accept downtime:default/db"), "{refusal}");
     is_for_administrators(&cluster, &repository);
 
     let lost = volume(&cluster, &node);

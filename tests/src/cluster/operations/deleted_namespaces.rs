@@ -25,12 +25,15 @@ fn volumes_stay_together_without_their_workload() {
     assert!(text(&skipped).contains(&format!("copepod {restore} --overwrite\n")), "{}", text(&skipped));
 
     let refusal = text(&run(&format!("{restore} --overwrite")));
-    assert!(refusal.contains("--in-use") && !refusal.contains("will be overwritten"), "{refusal}");
+    assert!(refusal.contains("--in-use") && refusal.contains("--accept downtime:shop/db"), "{refusal}");
     let refusal = text(&run(&format!("restore {repository} -n shop --volumes app=db")));
     assert!(refusal.contains("--in-use") && refusal.contains("--overwrite"), "{refusal}");
 
-    let partial =
-        text(&run(&format!("restore {repository} -n shop --volumes metadata.name=wal-db-0 --overwrite --in-use")));
+    let one = format!("restore {repository} -n shop --volumes metadata.name=wal-db-0 --overwrite");
+    let flags = "--accept downtime:shop/db --accept inconsistent-data:shop/data-db-0";
+    let refusal = text(&run(&one));
+    assert!(refusal.contains("nothing was changed") && refusal.contains(flags), "{refusal}");
+    let partial = text(&run(&format!("{one} {flags}")));
     assert_eq!(partial.matches("keeps its current files").count(), 1, "{partial}");
     assert_eq!(partial.matches("its previous files are kept").count(), 1, "{partial}");
 
@@ -71,7 +74,7 @@ fn copies_that_two_restores_have_replaced_are_adopted_together() {
     run(&format!("backup {repository} --volumes all"));
     run("exec -n shop db-0 -- touch /data/original /wal/original");
     for selector in ["metadata.name=data-db-0", "all"] {
-        run(&format!("restore {repository} -n shop --volumes {selector} --overwrite --in-use"));
+        run(&format!("restore {repository} -n shop --volumes {selector} --overwrite --in-use --yes"));
     }
 
     let oldest = |claim: &str, state: &str| {
@@ -114,11 +117,6 @@ fn the_advice_brings_back_pvcs_that_were_deleted_at_different_times() {
     assert!(skipped.contains(&format!("copepod restore {repository} -n shop --volumes '{selector}'\n")), "{skipped}");
     cluster.ok(&["restore", &repository, "-n", "shop", "--volumes", selector]);
     assert_eq!(cluster.items(&["pvc", "-n", "shop"]).len(), 2);
-
-    // An error of the node is no refusal, because the node may be back for the restore itself.
-    cluster.ok(&["lab", "stop", "n1"]);
-    let failure = cluster.fails(&["restore", &repository, "-n", "shop", "--volumes", selector, "--overwrite"]);
-    assert!(failure.contains("will be overwritten:\n  shop/data-db-0"), "{failure}");
 }
 
 #[test]

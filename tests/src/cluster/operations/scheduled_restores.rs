@@ -83,7 +83,7 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     assert!(viewer.ok("backup list").contains(&id));
     viewer.is_refused("backup files data-db-0", "Forbidden");
     let refusal = cluster.fails(&viewer.arguments("volume restore data-db-0 --overwrite --in-use"));
-    assert!(refusal.contains("requires the role admin") && !refusal.contains("will be overwritten"), "{refusal}");
+    assert!(refusal.contains("requires the role admin"), "{refusal}");
 
     let out = cluster.directory().join("out");
     let download = format!("volume restore data-db-0 --at {before} --path orders --to-directory {}", out.display());
@@ -92,10 +92,10 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     team.is_refused(&download, "already exists");
 
     let restore = format!("volume restore data-db-0 --at {before} --overwrite");
-    team.is_refused(&restore, "pod db-0 is using it");
-    assert!(!cluster.fails(&team.arguments(&restore)).contains("will be overwritten"));
+    team.is_refused(&format!("{restore} --yes"), "--accept downtime:shop/db");
+    team.is_refused(&format!("{restore} --dry-run"), "--accept downtime:shop/db");
     team.is_refused("volume restore data-db-0 --dry-run", "--overwrite replaces them (Conflict)");
-    assert!(team.ok(&format!("{restore} --dry-run")).contains("pod db-0 would be restarted"));
+    assert!(team.ok(&format!("{restore} --in-use --dry-run")).contains("pod db-0 would be restarted"));
     assert_eq!(fs::read_to_string(&orders).unwrap(), "spoilt");
     let pod = || string(&cluster.get(&["pod", "db-0", "-n", "shop"])["metadata"]["uid"]);
     let stopped = pod();

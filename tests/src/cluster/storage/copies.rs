@@ -145,7 +145,7 @@ fn a_restored_state_waits_for_its_nodes_and_finds_the_newest_copies() {
     assert!(cluster.fails(&["volume", "delete", &in_use, "--yes"]).contains("is in use"));
     assert!(cluster.fails(&["volume", "adopt", &in_use, "--claim", "other", "--dry-run"]).contains("belongs to PVC"));
     let moved = string(&lab.copies("Moved")[0]["id"]);
-    assert!(cluster.fails(&["volume", "delete", &moved]).contains("--yes"));
+    assert!(cluster.fails(&["volume", "delete", &moved]).contains("--accept deletes-data:"));
     cluster.ok(&["volume", "delete", &moved, "--yes"]);
     assert_eq!([lab.copies("Moved").len(), lab.copies("Unused").len()], [0, 0]);
 }
@@ -295,7 +295,7 @@ fn play(lab: &RowLab, client: &RowClient, name: &str, mishaps: [Mishap; 3]) {
                 owed.retain(|row| saved.contains(row));
                 drop(owed);
                 let restore = ["restore", &repository, "--lost-node", node, "--yes"];
-                cluster.until("the node is lost", || cluster.fails(&restore[..4]).contains("--yes"));
+                cluster.until("the node is lost", || cluster.fails(&restore[..4]).contains("--accept loses-writes:"));
                 cluster.ok(&restore);
                 // It joins again, with the copy that was given up.
                 cluster.ok(&["up", "--servers", "1", "--nodes", "2"]);

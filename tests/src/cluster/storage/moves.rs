@@ -181,9 +181,11 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
     let mut asked = String::new();
     cluster.until("the node is lost", || {
         asked = cluster.fails(&restore[..4]);
-        asked.contains("pass --yes")
+        asked.contains("--accept loses-writes:default/data")
     });
     assert!(asked.contains(&format!("default/data would be restored on {from} from a backup that is ")), "{asked}");
+    cluster.fails(&[&restore[..4], &["--accept", "inconsistent-data:default/data"]].concat());
+    assert_eq!(cluster.items(&["nodes"]).len(), 2);
     cluster.ok(&restore);
     assert_eq!(cluster.items(&["nodes"]).len(), 1);
     cluster.until_ready("writer", 1);
@@ -230,7 +232,7 @@ fn an_adoption_takes_the_sibling_copy_and_asks_on_a_terminal_if_there_is_none() 
     assert_eq!(declined.code(), Some(1), "{screen}");
     assert_eq!(lab.nodes(), [from, to]);
 
-    assert!(cluster.fails(&adopt).contains("pass --yes"));
+    assert!(cluster.fails(&adopt).contains("--accept inconsistent-data:default/wal"));
     assert_eq!(lab.nodes(), [from, to]);
 
     let scripted = cluster.try_run(&[&adopt[..], &["--yes"]].concat());

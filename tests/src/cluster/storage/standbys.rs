@@ -98,7 +98,10 @@ fn a_former_node_serves_nothing_whether_it_was_cut_off_or_returns_without_a_serv
     assert!(lab.until_reason("SourceUnreachable").contains(&command));
     assert!(text(&cluster.try_run(&["why", &format!("node/{one}")])).contains(&command));
     let asked = text(&cluster.try_run(&["volume", "promote", CLAIM]));
-    assert!(asked.contains(&string(&lab.standby().1["lastProbeTime"])) && asked.contains("pass --yes"), "{asked}");
+    assert!(
+        asked.contains(&string(&lab.standby().1["lastProbeTime"])) && asked.contains("--accept loses-writes:"),
+        "{asked}"
+    );
     cluster.ok(&["volume", "promote", CLAIM, "--yes"]);
     assert_eq!(lab.rows("db"), ["first"]);
     assert!(lab.until_reason("NoNode").contains("no other node is ready"));

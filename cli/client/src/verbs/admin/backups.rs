@@ -1,6 +1,5 @@
 //! The verbs of `copepod backup` about schedules, which servers carry out, and the flags that other backups share with them.
 
-mod confirmation;
 mod contents;
 mod options;
 mod repository;
@@ -12,7 +11,6 @@ use clap::Subcommand;
 use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
-    confirmation::{confirm_deletion, confirm_file_name},
     contents::{ScheduledBackupsArgs, list_scheduled},
     options::BackupOptionArgs,
     repository::RepositoryArgs,

@@ -6,6 +6,7 @@ use clap::Args;
 use copepod_api::volume_moves::{MoveReport, size_for_people};
 use copepod_api::{
     Timestamp,
+    hazards::{Hazard, HazardKind},
     time::format_age,
     volume_copies::{CopyDeletion, CopyQuery, CopyReport, CopyState, ListedCopy, VolumeStanding},
     volume_operations::OperationSpec,
@@ -13,16 +14,11 @@ use copepod_api::{
 use serde_json::json;
 
 use crate::{
-    connection::{
-        Client,
-        streams::terminal::{self, require_consent},
-    },
+    connection::Client,
+    consent::ConsentMode,
     error::{CliError, CliResult},
     output::{plain, table},
-    volumes::{
-        volume_copies,
-        volume_operations::{self, restarts},
-    },
+    volumes::{volume_copies, volume_operations},
 };
 
 /// The leader sends a sign of life every two seconds. A leader that has lost power closes no connection.
@@ -52,7 +48,7 @@ pub struct VolumeAdoptArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation if the PVC is mounted together with others
+    /// Continue although other PVCs of the same pod keep their files (the hazard inconsistent-data)
     #[arg(long, short)]
     yes: bool,
 }
@@ -62,7 +58,7 @@ pub struct VolumeDeleteArgs {
     /// Copy IDs, as shown by `copepod volume list`
     #[arg(required = true, value_name = "COPY")]
     copies: Vec<String>,
-    /// Do not ask for confirmation
+    /// Accept that the copies are deleted permanently (the hazard deletes-data)
     #[arg(long, short)]
     yes: bool,
 }
@@ -224,11 +220,8 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     let claim = claim.ok_or_else(|| {
         CliError::new(format!("{} does not know its claim", describe(copy))).hint("create a PVC, and pass --claim NAME")
     })?;
-    let mut replaces_files = false;
     for (claim, copy) in [(claim, copy)].iter().chain(&others) {
-        let label = format!("{namespace}/{claim}");
-        warn_of_losses(&report, copy, &label, args.dry_run);
-        replaces_files |= displaced(&report, copy, &label).next().is_some();
+        warn_of_losses(&report, copy, &format!("{namespace}/{claim}"), args.dry_run);
     }
 
     // A standby or a copy that a move has left is `Unused` once its PV is gone, and only the leader can tell.
@@ -239,22 +232,18 @@ pub async fn adopt(args: VolumeAdoptArgs, client: &Client, namespace: Option<&st
     spec.consent.only_last_files = is_doubtful;
     spec.claims.extend(others.iter().map(|(claim, _)| (*claim).to_owned()));
     spec.other_copies = args.others;
+
+    if args.yes || args.dry_run {
+        client.consent().imply(&[HazardKind::InconsistentData]);
+    }
+    let plan = volume_operations::dry_run(client, namespace, &spec).await?;
     if args.dry_run {
-        println!("{subject} {}", volume_operations::dry_run(client, namespace, &spec).await?.message);
-        return Ok(());
+        println!("{subject} {}", plan.message);
+        client.consent().set_mode(ConsentMode::DryRun);
+        return client.obtain_consent(plan.hazards).await;
     }
 
-    // A person reviews every plan. A script needs --yes only if the plan replaces files and has a warning, for example
-    // because it leaves out a PVC of the same pod.
-    let can_ask = restarts::can_ask(args.yes);
-    if can_ask || !args.yes && replaces_files {
-        let plan = volume_operations::dry_run(client, namespace, &spec).await?;
-        if can_ask || !plan.warnings.is_empty() {
-            let mut lines = plan.message.lines().map(|line| line.trim().to_owned());
-            let heading = format!("cluster {}: {subject} {}", client.cluster().await, lines.next().unwrap_or_default());
-            require_consent(&heading, &Vec::from_iter(lines), false)?;
-        }
-    }
+    client.obtain_consent(plan.hazards).await?;
     volume_operations::run(client, namespace, &spec, &subject).await
 }
 
@@ -292,15 +281,28 @@ pub async fn delete(args: VolumeDeleteArgs, client: &Client) -> CliResult {
         return Err(CliError::new(format!("{} is in use", describe(used)))
             .hint("delete its PVC, its PV or its VolumeSnapshot instead"));
     }
-    copies.iter().filter_map(|copy| doubt(&report, copy)).for_each(|line| eprintln!("warning: {line}"));
-    if !args.yes {
-        copies.iter().for_each(|copy| eprintln!("{} would be deleted for good", describe(copy)));
-        terminal::require_confirmation(client, "delete?").await?;
+
+    if args.yes {
+        client.consent().imply(&[HazardKind::DeletesData]);
     }
+    client.obtain_consent(copies.iter().flat_map(|copy| deletion_hazards(&report, copy)).collect()).await?;
+
     for copy in copies {
         delete_copy(client, copy).await?;
     }
     Ok(())
+}
+
+fn deletion_hazards(report: &CopyReport, copy: &ListedCopy) -> Vec<Hazard> {
+    let subject = copy.claim.clone().unwrap_or_else(|| format!("pv/{}", copy.handle));
+    let label = describe(copy);
+
+    let mut hazards = vec![Hazard::new(HazardKind::DeletesData, &subject, format!("permanently delete {label}"))];
+    if let Some(doubt) = doubt(report, copy) {
+        let effect = format!("lose the writes that only {label} may have");
+        hazards.push(Hazard::new(HazardKind::LosesWrites, &subject, effect).with_fix(doubt));
+    }
+    hazards
 }
 
 /// Has the leader delete a copy, and prints the outcome.
@@ -363,6 +365,19 @@ mod tests {
             let report = CopyReport { copies: vec![other], ..CopyReport::default() };
             assert_eq!(other_copy(&report, "other", &first).ok().map(|(claim, _)| claim), expected);
         }
+    }
+
+    #[test]
+    fn deleting_a_copy_loses_writes_only_if_it_may_be_the_newest() {
+        let elsewhere = VolumeStanding::Elsewhere { node: "n1".to_owned(), id: "new".to_owned() };
+        let report = CopyReport { volumes: [("pv".to_owned(), elsewhere)].into(), ..CopyReport::default() };
+        let ids = |id: &str| {
+            let hazards = deletion_hazards(&report, &copy(id, 1, CopyState::Unused));
+            Vec::from_iter(hazards.iter().map(|hazard| hazard.id.to_string()))
+        };
+
+        assert_eq!(ids("old"), ["deletes-data:shop/data"]);
+        assert_eq!(ids("new"), ["deletes-data:shop/data", "loses-writes:shop/data"]);
     }
 
     #[test]

@@ -1,12 +1,16 @@
 //! `copepod volume promote`: goes on with the standbys of volumes whose node is down.
 
 use clap::{ArgGroup, Args};
-use copepod_api::standby::{PlannedPromotion, PromotionRequest};
+use copepod_api::{
+    hazards::HazardKind,
+    standby::{PlannedPromotion, PromotionRequest},
+};
 use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    connection::{Client, streams::terminal},
+    connection::Client,
+    consent::ConsentMode,
     error::{CliError, CliResult, FailureCause},
     volumes::promotions,
 };
@@ -20,7 +24,7 @@ pub struct VolumePromoteArgs {
     /// Promote all volumes on this node, in all namespaces
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Do not ask for confirmation
+    /// Accept the loss of the latest writes (the hazard loses-writes)
     #[arg(long, short)]
     yes: bool,
     /// Print the plan and the expected data loss without changing anything
@@ -38,21 +42,27 @@ pub async fn run(args: VolumePromoteArgs, client: &Client, namespace: Option<&st
             CliError::new("--node promotes the volumes of all namespaces").hint("omit --namespace, or name PVCs")
         );
     }
+    if args.dry_run {
+        client.consent().set_mode(ConsentMode::DryRun);
+    }
+    if args.yes || args.dry_run {
+        client.consent().imply(&[HazardKind::LosesWrites]);
+    }
+
     let plans = plan(&args, client, scope).await?;
     match args.output {
         Some(_) => println!("{:#}", json!(plans)),
         None if plans.is_empty() => println!("no local volume is left on {}", args.node.as_deref().unwrap_or_default()),
         None => {
             client.cluster().await.print_plan_heading();
-            plans.iter().for_each(promotions::print);
+            plans.iter().for_each(|planned| promotions::print(planned, client.consent()));
         }
     }
+    client.obtain_consent(plans.iter().flat_map(promotions::hazards).collect()).await?;
+
     let mut possible: Vec<&PlannedPromotion> = plans.iter().filter(|planned| planned.source.is_some()).collect();
     let mut n_left = plans.len() - possible.len();
-    if !args.dry_run && !possible.is_empty() {
-        if !args.yes {
-            confirm(client, &possible[0].from).await?;
-        }
+    if !args.dry_run {
         // Standbys take no time, so their pods need not wait for restores.
         possible.sort_by_key(|planned| planned.source.as_ref().is_some_and(|source| source.backup.is_some()));
         for planned in possible {
@@ -90,12 +100,4 @@ async fn plan(args: &VolumePromoteArgs, client: &Client, namespace: &str) -> Cli
         }
     }
     Ok(plans)
-}
-
-async fn confirm(client: &Client, node: &str) -> CliResult {
-    eprintln!(
-        "If {node} is only cut off, its pods keep accepting writes until it reaches a server again. Switch it off first \
-         if clients may still reach it."
-    );
-    terminal::require_confirmation(client, "give up these writes?").await
 }

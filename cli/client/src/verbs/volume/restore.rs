@@ -11,12 +11,13 @@ use serde_json::json;
 
 use super::claim_name;
 use crate::{
-    connection::{Client, streams::terminal::require_on_terminal},
+    connection::Client,
+    consent::ConsentMode,
     error::{CliError, CliResult, ErrorContext},
     output::{say, with_progress},
     volumes::{
         volume_backups::{self, BackupSelectionArgs},
-        volume_operations::{self, interruption::Interruption, restarts},
+        volume_operations::{self, interruption::Interruption},
     },
 };
 
@@ -52,9 +53,9 @@ pub struct VolumeRestoreArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation before overwriting volumes. Restarting pods then requires --in-use
-    #[arg(long)]
-    yes: bool,
+    /// Accepts nothing. Scripts for the previous release pass it
+    #[arg(long = "yes", hide = true)]
+    _yes: bool,
     /// Download only this file or directory, relative to the volume's root. Requires --to-directory or --tar
     #[arg(long)]
     path: Option<String>,
@@ -114,49 +115,29 @@ async fn restore(args: VolumeRestoreArgs, client: &Client, copy: &ClaimBackup, c
         overwrite: args.overwrite,
         in_use: args.in_use,
         discard_old_files: args.discard_old_files,
-        dry_run: args.dry_run,
+        dry_run: true,
     };
 
     let namespace = query.target_namespace().to_owned();
     let targets = claims.iter().map(|claim| query.restore.to_claim.as_ref().unwrap_or(claim));
     let targets: Vec<String> = targets.map(|claim| format!("{namespace}/{claim}")).collect();
     let label = format!("PVC {}", targets.join(", "));
+
+    let plan = submit(client, &query).await?;
     if args.dry_run {
-        say!("{label} {}", submit(client, &query).await?.message);
-        return Ok(());
+        say!("{label} {}", plan.message);
+        client.consent().set_mode(ConsentMode::DryRun);
+        return client.obtain_consent(plan.hazards).await;
     }
 
-    let mut consequences = Vec::new();
-    let mut is_refused = false;
-    if restarts::can_ask(args.yes) {
-        let plan = dry_run(client, &query).await?;
-        query.restore.in_use |= !plan.pods.is_empty();
-        consequences = restarts::consequences(&namespace, &plan);
-    } else if args.overwrite {
-        // The restore itself reports the refusal.
-        is_refused = match dry_run(client, &query).await {
-            Ok(plan) => !args.in_use && !plan.pods.is_empty(),
-            Err(error) => error.is_forbidden(),
-        };
-    }
-
-    let fate = if args.discard_old_files { "permanently deleted" } else { "overwritten" };
-    let heading = format!("the files of these PVCs will be {fate}");
-    let needs_consent = args.overwrite && !is_refused || !consequences.is_empty();
-    if needs_consent {
-        require_on_terminal(&heading, &[targets, consequences].concat(), args.yes)?;
-    }
+    query.restore.dry_run = false;
+    query.restore.in_use |= plan.has_downtime();
+    client.obtain_consent(plan.hazards).await?;
 
     // Ctrl-C must not end the process while the leader creates the operation.
     let _interruption = Interruption::catch();
     let started = submit(client, &query).await?;
     volume_operations::follow(client, &namespace, &started.name, &label).await
-}
-
-async fn dry_run(client: &Client, query: &VolumeBackupQuery) -> CliResult<StartedOperation> {
-    let mut query = query.clone();
-    query.restore.dry_run = true;
-    submit(client, &query).await
 }
 
 async fn submit(client: &Client, query: &VolumeBackupQuery) -> CliResult<StartedOperation> {

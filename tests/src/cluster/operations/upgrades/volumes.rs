@@ -33,7 +33,7 @@ fn this_client_restores_volumes_under_a_leader_of_the_last_release() {
 
     cluster.ok(&["lab", "stop", node]);
     let lost = ["restore", &repository, "--lost-node", node, "--yes"];
-    cluster.until("the node is lost", || cluster.fails(&lost[..4]).contains("pass --yes"));
+    cluster.until("the node is lost", || cluster.fails(&lost[..4]).contains("--accept loses-writes:default/data-db-0"));
     cluster.ok(&lost);
     assert_eq!(lab.nodes(), [other, node]);
     assert_eq!(lab.rows("db"), ["first"]);

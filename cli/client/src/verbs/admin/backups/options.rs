@@ -25,9 +25,6 @@ pub struct BackupOptionArgs {
     /// Total time limit for a namespace's backup hooks in each backup [default: 10m for a schedule, otherwise no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,
-    /// Do not ask for confirmation before deleting expired backups or writing a file whose name is a bare word
-    #[arg(long)]
-    pub yes: bool,
 }
 
 impl BackupOptionArgs {

@@ -5,22 +5,26 @@ use copepod_api::backups::{
     BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccessChanges, S3_SCHEME,
     SCHEDULE_CHECK_PATH, ScheduleProposal,
 };
+use copepod_api::hazards::{Hazard, HazardKind};
 use kube_core::params::{Patch, PatchParams};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    confirmation::{confirm_deletion, require_consent_to_deletion},
     repository::{RepositoryArgs, process_environment},
     schedule_spec::{ScheduleSpecArgs, tiers},
 };
 use crate::{
     connection::{Api, Client, Global, connect},
     error::{CliError, CliResult, ErrorContext, refused},
+    output::{abridged, counted},
 };
 
 /// How often a write is tried. A running backup updates the status, which causes harmless conflicts.
 const WRITE_ATTEMPTS: usize = 5;
+
+/// How many of the backups that would expire are listed.
+const EXPIRING_SHOWN_MAX: usize = 5;
 
 #[derive(Args)]
 pub struct ScheduleArgs {
@@ -28,6 +32,9 @@ pub struct ScheduleArgs {
     name: String,
     #[command(flatten)]
     spec: ScheduleSpecArgs,
+    /// Accept that the retention deletes existing backups (the hazard deletes-backups)
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -40,7 +47,7 @@ enum ProposalAnswer {
 }
 
 pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
-    let ScheduleArgs { name, spec: flags, repository } = wanted;
+    let ScheduleArgs { name, spec: flags, yes, repository } = wanted;
     let namespace = global.namespace.as_deref();
     let client = connect(global).await?;
 
@@ -51,6 +58,10 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     };
     let has_destination = flags.destination.is_some();
     let access = access_changes(&repository, &spec.destination, has_destination)?;
+    if access.credentials.as_ref().is_some_and(|credentials| credentials.session_token.is_some()) {
+        return Err(CliError::new("AWS_SESSION_TOKEN expires, usually within hours, and a schedule cannot renew it")
+            .hint("no schedule was changed; export long-term credentials, and unset that variable"));
+    }
     let mut proposal = ScheduleProposal { name, spec, base: stored.clone(), access };
 
     let mut answer = propose(&client, &proposal).await?;
@@ -65,11 +76,11 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     let checked = answer.checked()?;
 
     checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let place = &proposal.spec.destination;
+    if yes {
+        client.consent().imply(&[HazardKind::DeletesBackups]);
+    }
     if !flags.has_chosen_retention(stored.as_ref()) {
-        require_consent_to_deletion(place, &checked.expiring, flags.options.yes)?;
-    } else if !confirm_deletion(place, &checked.expiring, flags.options.yes)? {
-        return Err(CliError::new("nothing was changed"));
+        client.obtain_consent(Vec::from_iter(expiry_hazard(&proposal, &checked.expiring))).await?;
     }
     store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
 
@@ -100,8 +111,6 @@ pub async fn set_schedule_password(client: &Client, name: &str, password: &str) 
     let proposal = ScheduleProposal { name: name.to_owned(), spec, base: stored, access };
 
     let checked = propose(client, &proposal).await?.checked()?;
-    // This only lists the backups. Declining now would leave the schedule with a password that no longer works.
-    confirm_deletion(&proposal.spec.destination, &checked.expiring, true)?;
     store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
 }
 
@@ -219,19 +228,27 @@ fn conditional_patch(
     Ok(json!({"apiVersion": "copepod.io/v1", "kind": "BackupSchedule", "metadata": metadata, "spec": spec}))
 }
 
+fn expiry_hazard(proposal: &ScheduleProposal, expiring: &[String]) -> Option<Hazard> {
+    if expiring.is_empty() {
+        return None;
+    }
+
+    let effect = format!(
+        "delete {} from {}: {}",
+        counted::<usize>(expiring.len(), "backup"),
+        proposal.spec.destination,
+        abridged(expiring, EXPIRING_SHOWN_MAX)
+    );
+    let fix = "choose the retention with --keep, --keep-hourly, --keep-daily or --keep-weekly";
+    Some(Hazard::new(HazardKind::DeletesBackups, &proposal.name, effect).with_fix(fix))
+}
+
 fn changed_meanwhile(name: &str) -> CliError {
     CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again")
 }
 
 fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
-    let ScheduleProposal { name, spec, access, .. } = proposal;
-    if access.credentials.as_ref().is_some_and(|credentials| credentials.session_token.is_some()) {
-        eprintln!(
-            "warning: AWS_SESSION_TOKEN expires, usually within hours, and the schedule cannot renew it; its backups \
-             will then fail. Run this command again with long-term credentials."
-        );
-    }
-
+    let ScheduleProposal { name, spec, .. } = proposal;
     if spec.suspend {
         eprintln!("warning: backupschedule/{name} takes no backups until you run `copepod backup resume {name}`");
         println!("backupschedule/{name} was updated, and stays suspended");
