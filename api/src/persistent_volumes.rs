@@ -37,6 +37,10 @@ pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
 /// On a local volume: `true` has its node enforce its size.
 pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
+/// On a PVC: `true` declares that the replicas of a workload may write to it together. `ReadWriteMany` declares the
+/// same, but access modes cannot be changed.
+pub const SHARED_ANNOTATION: &str = "copepod.io/shared";
+
 /// On a PVC: the size that it requests only because a PVC must request one. That size is not enforced.
 /// It is a label because a restored or adopted PVC keeps its labels.
 pub const NOMINAL_SIZE_LABEL: &str = "local.copepod.io/nominal-size";

@@ -298,6 +298,17 @@ fn a_shared_key_is_reported_once_with_the_services_that_ignore_it() {
 }
 
 #[test]
+fn a_shared_volume_changes_only_its_pvc() {
+    let [plain, shared] = ["", "x-copepod: {shared: true}"]
+        .map(|keys| web("volumes: ['data:/data']", &format!("volumes: {{data: {{{keys}}}}}")));
+    let mark =
+        |all: &Value| all["PersistentVolumeClaim/shop-data"]["metadata"]["annotations"]["copepod.io/shared"].clone();
+
+    assert_eq!([mark(&plain), mark(&shared)], [Value::Null, json!("true")]);
+    assert_eq!((pod(&shared), &shared["warnings"]), (pod(&plain), &plain["warnings"]));
+}
+
+#[test]
 fn mistakes_are_named_with_their_lines() {
     for (keys, rest, error) in [
         ("enviroment: []", "", ":2: enviroment: unknown Compose key; did you mean environment?"),

@@ -669,7 +669,7 @@ fn a_container_that_awaits_the_volumes_of_its_image_gets_no_advice_about_referen
 fn a_pod_on_a_node_reports_why_its_pvc_is_not_bound() {
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
     let spec = json!({"nodeName": "n1", "containers": [{"name": "main"}], "volumes": volumes});
-    let request = json!({"accessModes": ["ReadWriteMany"], "storageClassName": "local"});
+    let request = json!({"accessModes": ["ReadOnlyMany"], "storageClassName": "local"});
     let claim = json!({"spec": request, "status": {"phase": "Pending"}});
     let class = json!({"provisioner": persistent_volumes::LOCAL_PROVISIONER});
     let objects = vec![

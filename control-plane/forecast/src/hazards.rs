@@ -4,6 +4,7 @@
 //! that an ordinary deploy pays nothing.
 
 mod nodes;
+mod second_writer;
 mod sites;
 
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
     // Data.
 
     // Writers.
+    second_writer::hazards,
 
     // Sites.
     sites::opened,

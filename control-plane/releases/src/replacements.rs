@@ -2,13 +2,14 @@
 //!
 //! In Kubernetes, only an edit of a template starts a rollout, so a database is safe with the default strategy as long
 //! as nobody edits it. Copepod also changes templates, to restart pods for new configuration and to pin images. The
-//! user has not chosen a strategy for those changes, so they must not give a volume a second writer.
+//! user has not chosen a strategy for those changes, so they must not give a volume of any kind a second writer. For
+//! local volumes, `controllers/src/storage/local/writers.rs` extends this to every change.
 
 use std::{borrow::Cow, sync::Arc};
 
 use copepod_api::{
     Object,
-    compose::{self, SERVICE_LABEL, pod_template},
+    compose::{SERVICE_LABEL, pod_template},
     config_copies::{PINS, RECONFIGURED},
     json::{self, at, each, find_mut, find_text, list_at, set_field, text_at},
     persistent_volumes::WrittenVolume,
@@ -55,30 +56,6 @@ pub fn running_sets<'a>(view: &'a View, deployment: &'a Object) -> impl Iterator
         |pod: &Arc<Object>| pod.key.resource == PODS && (pod.facts().is_ready || pod.facts().running_since.is_some());
     let sets = view.dependents(&deployment.meta.uid).filter(|set| set.key.resource == REPLICA_SETS);
     sets.filter(move |set| view.dependents(&set.meta.uid).any(is_running)).map(|set| set.value())
-}
-
-/// Returns a warning if the user's edit of a Deployment gives a volume two writers during the rollout. `old` is one of
-/// its `running_sets`.
-pub fn second_writer_warning(old: &Value, new: &Value) -> Option<String> {
-    let is_same = is_equivalent(&without_hash(pod_template(old).clone()), pod_template(new));
-    if is_same || is_unwritten(old, new) || old["spec"]["replicas"] != 1 || !overlaps_its_only_pod(new) {
-        return None;
-    }
-
-    let still_written = WrittenVolume::of(pod_template(new));
-    let has_data =
-        |volume: &WrittenVolume| !matches!(volume, WrittenVolume::HostPath(path) if !compose::is_data_path(path));
-    let mut shared = WrittenVolume::of(pod_template(old)).into_iter().filter(|it| still_written.contains(it));
-    let volume = match shared.find(has_data) {
-        Some(volume) => volume.to_string(),
-        None => exclusive_volume(pod_template(new), true).and(exclusive_volume(pod_template(old), true))?,
-    };
-
-    Some(format!(
-        "the new pod of deployment/{} starts while the old one still runs, so both write to {volume}; that can corrupt \
-         a database; to stop the old pod first, set `strategy: {{type: Recreate}}`",
-        text_at(new, "metadata.name")
-    ))
 }
 
 /// Returns the fields of a template that Copepod changes without being asked.
@@ -151,22 +128,6 @@ mod tests {
         ] {
             let old = with_image("db:16");
             assert_eq!([is_unwritten(&old, &new), is_unwritten(&new, &old)], [is_ours; 2], "{new}");
-            assert_eq!(second_writer_warning(&old, &new).is_none(), is_ours, "{new}");
         }
-    }
-
-    #[test]
-    fn an_edit_gets_no_warning_unless_it_adds_a_writer() {
-        let warning = |edit: fn(&mut Value)| {
-            let mut new = with_image("db:17");
-            edit(&mut new);
-            second_writer_warning(&with_image("db:16"), &new)
-        };
-
-        assert!(warning(|_| ()).unwrap().contains("both write to PVC data"));
-        assert_eq!(warning(|it| it["spec"]["strategy"]["type"] = json!("Recreate")), None);
-        assert_eq!(warning(|it| it["spec"]["replicas"] = json!(0)), None);
-        assert_eq!(warning(|it| it["spec"]["template"]["spec"]["volumes"] = json!([])), None);
-        assert_eq!(warning(|it| *it = with_image("db:16")), None);
     }
 }

@@ -156,8 +156,9 @@ impl<'a> Api<'a> {
         self.send(self.collection.get_subresource("scale", &segment(name))).await
     }
 
-    pub async fn merge_scale(&self, name: &str, patch: &Value) -> CliResult<ObjectResult> {
-        let params = PatchParams::default();
+    pub async fn scale(&self, name: &str, replicas: u64, dry_run: bool) -> CliResult<ObjectResult> {
+        let params = PatchParams { dry_run, ..PatchParams::default() };
+        let patch = serde_json::json!({"spec": {"replicas": replicas}});
         self.send(self.collection.patch_subresource("scale", &segment(name), &params, &Patch::Merge(patch))).await
     }
 

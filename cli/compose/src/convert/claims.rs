@@ -9,7 +9,7 @@ use copepod_api::{
     Quantity,
     compose::WRITTEN_AT_ANNOTATION,
     json::{list_at, text_at},
-    persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
+    persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL, SHARED_ANNOTATION},
     standby::{self, STANDBY_ANNOTATION},
 };
 use serde_json::{Value, json};
@@ -90,6 +90,9 @@ pub(super) fn add(
     if let Some(interval) = extension.and_then(|it| it.get("standby")) {
         standby::parse_interval(interval.text()?).map_err(|error| interval.message(error.to_string()))?;
         claim["metadata"] = json!({"annotations": {STANDBY_ANNOTATION: interval.text()?}});
+    }
+    if extension.map(|it| it.flag("shared", false)).transpose()? == Some(true) {
+        claim["metadata"]["annotations"][SHARED_ANNOTATION] = json!("true");
     }
     if let Some(nominal) = nominal_size(project.live(KIND, name), extension) {
         claim["metadata"]["labels"][NOMINAL_SIZE_LABEL] = json!(nominal);

@@ -11,6 +11,7 @@ pub mod created;
 pub mod size_limit;
 pub mod snapshots;
 pub mod tasks;
+pub mod writers;
 
 use copepod_api::{
     Key, Request, RequestAction, TypedObject, User,
@@ -27,6 +28,14 @@ use copepod_api::{
 };
 use copepod_store::View;
 use serde_json::json;
+
+/// Returns whether a directory can serve a PVC. With `ReadWriteMany`, all its pods still run on one node.
+pub(super) fn is_directory(claim: &PersistentVolumeClaim) -> bool {
+    claim.spec.iter().all(|spec| {
+        spec.volume_mode.as_deref() != Some("Block")
+            && spec.access_modes.iter().flatten().all(|mode| mode.starts_with("ReadWrite"))
+    })
+}
 
 fn user() -> User {
     User::system("system:controller:persistent-volume-binder")

@@ -32,9 +32,6 @@ use crate::{Controller, pods, requests};
 pub const CONTROLLER: Controller =
     Controller { name: "persistentvolumeclaim-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
-/// A directory on a node can only serve pods of that node.
-const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
-
 /// Operators and other schedulers look for this on a claim that is bound.
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
@@ -300,10 +297,9 @@ fn provision(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Result<
         }
         return asked(claim, &class.provisioner);
     }
-    let modes = spec.access_modes.unwrap_or_default();
-    if spec.volume_mode.as_deref() == Some("Block") || !modes.iter().all(|mode| ACCESS_MODES.contains(&mode.as_str())) {
-        let why =
-            "volumes of this StorageClass are directories on one node: use ReadWriteOnce and volumeMode Filesystem";
+    if !local::is_directory(claim) {
+        let why = "volumes of this StorageClass are directories on one node: use ReadWriteOnce or ReadWriteMany, and \
+                   volumeMode Filesystem";
         return Err(pending("ProvisioningFailed", why));
     }
     let Some(node) = node else { return Err(pending(WAIT_FOR_FIRST_CONSUMER, FIRST_CONSUMER_MESSAGE)) };

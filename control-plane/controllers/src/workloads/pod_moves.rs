@@ -26,6 +26,7 @@ use serde::Deserialize;
 use crate::{
     controller_refs::controller_of,
     pods,
+    storage::local::writers,
     workloads::deployment::rolling_update::{RollingUpdateLimits, is_recreate},
 };
 
@@ -129,7 +130,8 @@ pub fn single_node_claims<'p>(view: &View, pod: &'p Object) -> Vec<&'p str> {
     for source in spec.volumes.iter().flatten().filter_map(|volume| volume.persistent_volume_claim.as_ref()) {
         let claim = view.get::<PersistentVolumeClaim>(pod.key.namespace(), &source.claim_name);
         let modes = claim.as_ref().and_then(|claim| claim.spec.as_ref()?.access_modes.as_ref());
-        if !modes.into_iter().flatten().any(|mode| mode.ends_with("Many")) {
+        let allows_many = modes.into_iter().flatten().any(|mode| mode.ends_with("Many"));
+        if !allows_many || writers::is_local(view, pod.key.namespace(), &source.claim_name) {
             names.push(source.claim_name.as_str());
         }
     }

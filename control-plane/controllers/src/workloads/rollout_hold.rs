@@ -5,7 +5,7 @@
 //! them, and records the outcome there (`loops/src/image_prefetch.rs`). A Compose service also waits until the services
 //! that it depends on have started, because their downloads would delay its new pod just as much.
 //!
-//! Workloads that `copepod apply` has not applied keep the rollouts of Kubernetes.
+//! Workloads that `copepod apply` has not applied keep the rollouts of Kubernetes, unless Copepod makes them stop first.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,7 +34,7 @@ use super::{
     daemonset::node_eligibility::{NodeEligibility, NodeRequirements},
     pod_moves::node_of,
 };
-use crate::{requests, time};
+use crate::{requests, storage::local::writers::stop_first_claims, time};
 
 /// How often a held rollout is checked. A finished download wakes it at once; other services and nodes do not.
 const RECHECK_SECONDS: i64 = 1;
@@ -67,7 +67,7 @@ impl RolloutHold {
     /// with a missing image may stay in the cluster for days.
     pub fn of<'a>(view: &View, workload: &Object, outdated: impl Iterator<Item = &'a Arc<Object>>) -> RolloutHold {
         let mut hold = RolloutHold::default();
-        if ObjectOwner::of(workload).is_none() {
+        if ObjectOwner::of(workload).is_none() && stop_first_claims(view, workload).is_empty() {
             return hold;
         }
         let previous = HoldCause::stored(workload);

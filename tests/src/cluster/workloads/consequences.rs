@@ -47,7 +47,13 @@ fn scale_and_delete_node_warn_about_their_consequences() {
     cluster.apply(&hello_manifest(1, "hi").replace("readinessProbe:", request));
 
     let editor = log_in(&cluster, "ada", "edit");
-    until_scale_warns(&cluster, &editor, "db", "all 2 replicas will write to PVC");
+    for line in ["scale hello=0 db=2", "scale db=2 --dry-run"] {
+        let refusal = cluster.fails(&Vec::from_iter(line.split(' ')));
+        assert!(refusal.contains("--accept second-writer:default/shop-data"), "{line}: {refusal}");
+    }
+    let (output, _) = run(&cluster, &format!("{editor}scale hello=1 db=2 --accept second-writer:default/shop-data"));
+    assert_eq!(output, "deployment.apps/hello scaled from 1 to 1\ndeployment.apps/db scaled from 1 to 2\n");
+
     until_scale_warns(&cluster, &editor, "hello", "will be Pending: 0/1 nodes are available: 1 Insufficient cpu");
 
     cluster.kubectl("autoscale deployment/hello --min 1 --max 4");

@@ -3,7 +3,7 @@
 use copepod_api::{
     config_copies::ROLL_ON_CHANGE,
     k8s_openapi::api::{core::v1::Node, storage::v1::StorageClass},
-    persistent_volumes::LOCAL_PROVISIONER,
+    persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION},
     pod::obstacles::PullFailureKind,
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::KEEPS_IMAGES,
@@ -97,6 +97,11 @@ impl Cluster {
         self.wait(30);
     }
 
+    fn declare_shared(&mut self, is_shared: bool) {
+        let annotations = json!({SHARED_ANNOTATION: is_shared.to_string()});
+        self.patch::<PersistentVolumeClaim>("data", json!({"metadata": {"annotations": annotations}}));
+    }
+
     fn pod_uids(&self) -> Vec<String> {
         self.view.objects(&PODS, None).map(|pod| pod.meta.uid.clone()).collect()
     }
@@ -138,18 +143,17 @@ fn a_change_that_the_user_did_not_write_and_its_rollback_never_run_two_writers()
 }
 
 #[test]
-fn an_edit_or_a_volume_without_a_single_writer_keeps_the_strategy() {
+fn a_volume_without_a_single_writer_keeps_the_strategy() {
     let mut reader = database("db:1");
     reader["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);
     let mut pair = database("db:1");
     pair["spec"]["replicas"] = json!(2);
 
-    for (first, second, most_pods) in
-        [(database("db:1"), database("db:2"), 2), (reader.clone(), reader, 2), (pair.clone(), pair, 3)]
-    {
+    for (workload, is_shared, most_pods) in [(database("db:1"), true, 2), (reader, false, 2), (pair, false, 3)] {
         let mut cluster = prepared();
-        cluster.release(files::<Deployment>(first, "info")).unwrap();
-        cluster.release(files::<Deployment>(second, "debug")).unwrap();
+        cluster.release(files::<Deployment>(workload.clone(), "info")).unwrap();
+        cluster.declare_shared(is_shared);
+        cluster.release(files::<Deployment>(workload, "debug")).unwrap();
         assert!(cluster.most_pods >= most_pods && cluster.newest_phase() == ReleasePhase::Succeeded);
     }
 }
@@ -182,6 +186,7 @@ fn a_pod_that_stops_first_runs_until_its_node_has_the_next_image() {
         assert_ne!(cluster.pod_uids(), first);
     }
 
+    check::<Deployment>(&Value::Null);
     check::<Deployment>(&json!({"type": "Recreate"}));
     check::<Deployment>(&json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}));
     check::<StatefulSet>(&Value::Null);
@@ -333,6 +338,52 @@ fn a_workload_from_kubectl_stops_at_once() {
     cluster.patch::<Deployment>("web", json!({"spec": {"template": {"spec": pod}}}));
     cluster.settle();
     assert_ne!(cluster.pod_uids(), first);
+}
+
+/// Returns a cluster in which kubectl has created a database that states `RollingUpdate`.
+fn with_database_from_kubectl() -> Cluster {
+    let mut cluster = prepared();
+    let mut workload = database("db:1");
+    workload["apiVersion"] = json!("apps/v1");
+    workload["kind"] = json!("Deployment");
+    workload["metadata"] = json!({"name": "db"});
+    workload["spec"]["strategy"] = json!({"type": "RollingUpdate"});
+
+    cluster.submit(&[apply::<ConfigMap>("settings", json!({})), claim("data")]);
+    cluster.create::<Deployment>("default", workload);
+    cluster.wait(10);
+    cluster
+}
+
+#[test]
+fn a_writer_from_kubectl_stops_first_once_its_node_has_the_image() {
+    let mut cluster = with_database_from_kubectl();
+    let first = cluster.pod_uids();
+
+    cluster.patch::<Deployment>("db", database("db:2"));
+    cluster.wait(10);
+    assert_eq!(cluster.pod_uids(), first);
+
+    cluster.downloads_are(&PrefetchState::Pulled);
+    assert!(cluster.pod_uids().len() == 1 && cluster.pod_uids() != first);
+    assert_eq!(cluster.most_pods, 1);
+}
+
+#[test]
+fn a_rollout_that_has_overlapped_its_pods_keeps_the_one_that_works() {
+    let mut cluster = with_database_from_kubectl();
+    let first = cluster.pod_uids();
+
+    let mut stuck = database("db:1");
+    stuck["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "missing"});
+    cluster.declare_shared(true);
+    cluster.patch::<Deployment>("db", stuck);
+    cluster.wait(10);
+
+    cluster.declare_shared(false);
+    cluster.patch::<Deployment>("db", json!({"spec": {"revisionHistoryLimit": 5}}));
+    cluster.wait(10);
+    assert!(cluster.pod_uids().len() == 2 && cluster.pod_uids().contains(&first[0]));
 }
 
 #[test]

@@ -1,13 +1,12 @@
-//! Warns when a new number of replicas will not hold, or puts data at risk.
+//! Warns when a new number of replicas will not hold.
 //!
 //! Each warning needs a permission that scaling does not. A warning that is refused is left out.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Kind, compose,
-    json::{at, list_at, set_field, text_at},
-    persistent_volumes::WrittenVolume,
+    Kind,
+    json::{list_at, set_field, text_at},
 };
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
@@ -44,7 +43,7 @@ pub struct Resize<'a> {
 
 impl Resize<'_> {
     /// Returns the change as an object of a transaction.
-    pub fn to_txn_object(&self) -> Value {
+    fn to_txn_object(&self) -> Value {
         let mut object = targets::place(self.kind, self.namespace, self.name);
         set_field(&mut object, ["version"], json!(self.kind.version));
         set_field(&mut object, ["mergePatch"], json!({"spec": {"replicas": self.to}}));
@@ -62,16 +61,10 @@ impl Resize<'_> {
     }
 
     pub async fn warnings(&self, client: &Client, started: Result<Option<PendingForecast>, Elapsed>) -> Vec<String> {
-        let (workload, forecast, autoscalers) = tokio::join!(
-            timeout(WARNINGS_TIMEOUT, self.fetch_workload(client)),
-            self.finish_forecast(started),
-            timeout(WARNINGS_TIMEOUT, self.fetch_autoscalers(client)),
-        );
+        let (forecast, autoscalers) =
+            tokio::join!(self.finish_forecast(started), timeout(WARNINGS_TIMEOUT, self.fetch_autoscalers(client)),);
 
         let mut warnings = Vec::new();
-        if let Ok(Some(workload)) = workload {
-            warnings.extend(self.second_writer(&workload));
-        }
         if forecast.is_err() {
             warnings.push(NOT_CHECKED.to_owned());
         }
@@ -85,10 +78,6 @@ impl Resize<'_> {
         }
 
         warnings
-    }
-
-    async fn fetch_workload(&self, client: &Client) -> Option<Value> {
-        client.api_of(self.kind, self.namespace).get(self.name).await.ok()?.ok()
     }
 
     async fn finish_forecast(
@@ -105,31 +94,6 @@ impl Resize<'_> {
 
     async fn fetch_autoscalers(&self, client: &Client) -> Option<Vec<Value>> {
         client.api::<HorizontalPodAutoscaler>(self.namespace).all().await.ok()
-    }
-
-    fn second_writer(&self, workload: &Value) -> Option<String> {
-        if self.from > 1 || self.to <= 1 || starts_first(workload) {
-            return None;
-        }
-
-        // Other host paths are sockets, logs and the like, which pods share by design.
-        let template = compose::pod_template(workload);
-        let data_paths = compose::data_paths(template);
-        let mut volumes = WrittenVolume::of(template);
-        volumes.retain(|volume| !matches!(volume, WrittenVolume::HostPath(path) if !data_paths.contains(path)));
-        if volumes.is_empty() {
-            return None;
-        }
-
-        let volumes: Vec<String> = volumes.iter().map(ToString::to_string).collect();
-        Some(format!(
-            "all {} replicas will write to {}, which corrupts a database; if the application cannot share its files, \
-             run `copepod scale {} --replicas 1 -n {}` now",
-            self.to,
-            volumes.join(" and "),
-            label(self.kind, self.name),
-            self.namespace,
-        ))
     }
 
     fn missing_room(&self, forecast: &Value) -> Vec<String> {
@@ -189,65 +153,13 @@ impl Resize<'_> {
     }
 }
 
-/// Returns whether a Compose service overlaps its pods in a release. With a writable volume, it does so only if its file
-/// says `start-first`, which allows several writers. For other Deployments, that strategy is only the default.
-fn starts_first(workload: &Value) -> bool {
-    let is_service = at(compose::pod_template(workload), "metadata.labels").get(compose::SERVICE_LABEL).is_some();
-    let surge = at(workload, "spec.strategy.rollingUpdate.maxSurge");
-
-    is_service && !surge.is_null() && surge.as_u64() != Some(0)
-}
-
 #[cfg(test)]
 mod tests {
-    use copepod_api::compose::SERVICE_LABEL;
-
     use super::*;
     use crate::connection::rest_mapper::built_in_named;
 
     fn resize(kind: &str, from: u64, to: u64) -> Resize<'static> {
         Resize { kind: built_in_named(kind).unwrap(), namespace: "shop", name: "web", from, to }
-    }
-
-    fn workload(label: &str, source: &str, volume: Value) -> Value {
-        let container = json!({"volumeMounts": [{"name": "v"}]});
-        let pod = json!({"containers": [container], "volumes": [{"name": "v", source: volume}]});
-
-        json!({"spec": {"template": {"metadata": {"labels": {label: "web"}}, "spec": pod}}})
-    }
-
-    #[test]
-    fn the_step_from_one_writer_to_several_is_reported() {
-        let claim = workload("app", "persistentVolumeClaim", json!({"claimName": "data"}));
-        for (from, to, warns) in [(1, 2, true), (0, 3, true), (0, 1, false), (2, 3, false), (2, 1, false)] {
-            assert_eq!(resize("deployment", from, to).second_writer(&claim).is_some(), warns, "{from} to {to}");
-        }
-
-        let warning = resize("deployment", 1, 2).second_writer(&claim).unwrap();
-        assert!(warning.starts_with("all 2 replicas will write to PVC data,"), "{warning}");
-    }
-
-    #[test]
-    fn only_volumes_with_data_have_a_second_writer() {
-        for (workload, warns) in [
-            (workload("app", "nfs", json!({"server": "nas", "path": "/data"})), true),
-            (workload(SERVICE_LABEL, "hostPath", json!({"path": "/srv/db"})), true),
-            (workload(SERVICE_LABEL, "hostPath", json!({"path": "/run/docker.sock"})), false),
-            (workload("app", "persistentVolumeClaim", json!({"claimName": "data", "readOnly": true})), false),
-            (workload("app", "emptyDir", json!({})), false),
-        ] {
-            assert_eq!(resize("deployment", 1, 2).second_writer(&workload).is_some(), warns, "{workload}");
-        }
-    }
-
-    #[test]
-    fn a_service_with_start_first_may_have_several_writers() {
-        for (label, surge, warns) in [(SERVICE_LABEL, 1, false), (SERVICE_LABEL, 0, true), ("app", 1, true)] {
-            let mut workload = workload(label, "persistentVolumeClaim", json!({"claimName": "data"}));
-            set_field(&mut workload, ["spec", "strategy"], json!({"rollingUpdate": {"maxSurge": surge}}));
-
-            assert_eq!(resize("deployment", 1, 2).second_writer(&workload).is_some(), warns, "{workload}");
-        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
-use super::{new_volume, snapshots, text, volume_name};
+use super::{is_directory, new_volume, snapshots, text, volume_name};
 
 /// On a volume, until it is filled: the directory of its node to copy, and why that has failed.
 pub(super) const SOURCE_ANNOTATION: &str = "local.copepod.io/source";
@@ -78,11 +78,9 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
         }
         _ => claim_as_source(view, namespace, name).ok_or("is not a PVC that is bound to a local volume"),
     };
-    let is_directory = spec.volume_mode.as_deref() != Some("Block")
-        && spec.access_modes.iter().flatten().all(|mode| mode.starts_with("ReadWriteOnce"));
     Some(match found {
-        _ if !is_directory => {
-            CloneProgress::Failed("a clone requires ReadWriteOnce and volumeMode Filesystem".to_owned())
+        _ if !is_directory(claim) => {
+            CloneProgress::Failed("a clone requires a writable access mode and volumeMode Filesystem".to_owned())
         }
         Err(why) => CloneProgress::Failed(format!("spec.dataSource: {name} {why}")),
         Ok(CloneSource { size, .. }) if persistent_volumes::requested_size(claim) < size => CloneProgress::Failed(

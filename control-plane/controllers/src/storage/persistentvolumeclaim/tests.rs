@@ -128,7 +128,8 @@ fn a_volume_is_made_where_the_first_pod_runs_and_goes_with_its_claim() {
 fn what_cannot_be_made_is_said() {
     for (class, modes, told) in [
         ("none", "ReadWriteOnce", "event ProvisioningFailed: storageclass \"none\" not found"),
-        ("local", "ReadWriteMany", "event ProvisioningFailed: volumes of this StorageClass are directories"),
+        ("local", "ReadWriteMany", "event WaitForFirstConsumer"),
+        ("local", "ReadOnlyMany", "event ProvisioningFailed: volumes of this StorageClass are directories"),
     ] {
         let mut world = world();
         claim(&mut world, class, |claim| claim["spec"]["accessModes"] = json!([modes]));

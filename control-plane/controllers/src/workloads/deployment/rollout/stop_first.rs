@@ -1,6 +1,6 @@
 //! The steps of a rollout that stops old pods before they have a replacement.
 
-use copepod_api::{Object, json::set_field, resource::PODS};
+use copepod_api::{Object, compose::pod_template, json::set_field, persistent_volumes::WrittenVolume, resource::PODS};
 use copepod_releases::replacements::{exclusive_volume, is_unwritten, overlaps_its_only_pod};
 use copepod_store::View;
 use serde_json::{Value, json};
@@ -9,26 +9,39 @@ use super::{
     DeploymentRollout,
     revision::{FAILURE, PREFETCHED_ON},
 };
-use crate::{pods, workloads::rollout_hold::RolloutHold};
+use crate::{
+    pods,
+    storage::local::writers::{is_shared, stop_first_claims, written_claims},
+    workloads::rollout_hold::RolloutHold,
+};
 
 impl DeploymentRollout<'_> {
     /// Returns the old sets whose pods have to exit before a new pod is created.
     ///
-    /// With `Recreate`, these are all. Otherwise they are those whose only pod writes to a volume, if it was not the
-    /// user who replaced their template.
+    /// With `Recreate`, these are all. With one replica, they are those that write to a local volume of the new pod
+    /// that is not declared shared. Other volumes count only if it was not the user who replaced the template.
     pub fn sets_to_stop(&self, view: &View) -> Vec<usize> {
         if self.is_recreate() {
             return self.old().collect();
         }
 
         let deployment = self.deployment.object();
+        // If the new pod already exists beside the old one, stopping that prevents nothing, and it may be the only one
+        // that works.
+        let has_new_pod = self.new.is_some_and(|new| self.sets[new].replicas > 0);
+        let claims = if has_new_pod { Vec::new() } else { stop_first_claims(view, deployment) };
+
         let must_stop = |index: &usize| {
             let set = &self.sets[*index];
             let Some(live) = set.live.as_ref().map(|live| live.object()) else { return false };
-            (set.replicas > 0 || has_living_pod(view, live))
-                && overlaps_its_only_pod(deployment.value())
-                && exclusive_volume(&live.value()["spec"]["template"], false).is_some()
-                && (set.annotations.contains_key(FAILURE) || is_unwritten(live.value(), deployment.value()))
+            if set.replicas == 0 && !has_living_pod(view, live) {
+                return false;
+            }
+
+            written_claims(pod_template(live.value())).iter().any(|claim| claims.contains(claim))
+                || overlaps_its_only_pod(deployment.value())
+                    && has_exclusive_volume(view, live)
+                    && (set.annotations.contains_key(FAILURE) || is_unwritten(live.value(), deployment.value()))
         };
         self.old().filter(must_stop).collect()
     }
@@ -83,6 +96,12 @@ pub fn prefer_prefetching_node(set: &Object, pod: &mut Value) {
     let requirement = copepod_api::pod::node_affinity::node_name_requirement(node);
     terms.push(json!({"weight": 100, "preference": {"matchFields": [requirement]}}));
     set_field(pod, ["spec", "affinity", "nodeAffinity", PREFERRED], terms.into());
+}
+
+fn has_exclusive_volume(view: &View, set: &Object) -> bool {
+    let template = pod_template(set.value());
+    let is_declared = |volume: &WrittenVolume| matches!(volume, WrittenVolume::Claim(claim) if is_shared(view, set.key.namespace(), claim));
+    exclusive_volume(template, WrittenVolume::of(template).iter().all(is_declared)).is_some()
 }
 
 fn has_living_pod(view: &View, set: &Object) -> bool {

@@ -1,0 +1,239 @@
+//! `second-writer`: a workload goes from at most one pod to several on a local volume that is not declared shared.
+
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Key, Object, Resource,
+    compose::pod_template,
+    hazards::{Hazard, HazardKind},
+    json::{find_number, text_at},
+    persistent_volumes::SHARED_ANNOTATION,
+    resource::{
+        DAEMON_SETS, DEPLOYMENTS, HORIZONTAL_POD_AUTOSCALERS, PERSISTENT_VOLUME_CLAIMS, REPLICA_SETS,
+        REPLICATION_CONTROLLERS, STATEFUL_SETS,
+    },
+    stops::STOPPED,
+};
+use copepod_controllers::storage::local::writers::{has_surge, single_writer_claims, written_claims};
+use copepod_store::View;
+
+use super::Review;
+
+const WORKLOADS: [(&str, Resource); 5] = [
+    ("Deployment", DEPLOYMENTS),
+    ("StatefulSet", STATEFUL_SETS),
+    ("DaemonSet", DAEMON_SETS),
+    ("ReplicaSet", REPLICA_SETS),
+    ("ReplicationController", REPLICATION_CONTROLLERS),
+];
+
+pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
+    let keys: BTreeSet<Key> =
+        review.requests.iter().filter_map(|request| workload_of(review.after, request.target.key())).collect();
+
+    let mut hazards = Vec::new();
+    for workload in keys.iter().filter_map(|key| review.after.object(key)) {
+        let mut claims = single_writer_claims(review.after, workload);
+        if claims.is_empty() || !runs_several_pods(review.after, workload) {
+            continue;
+        }
+
+        if let Some(old) = review.before.object(&workload.key).filter(|old| runs_several_pods(review.before, old)) {
+            let known = written_claims(pod_template(old.value()));
+            claims.retain(|claim| !known.contains(claim));
+        }
+        hazards.extend(claims.into_iter().map(|claim| hazard(review, workload, claim)));
+    }
+    hazards
+}
+
+fn hazard(review: &Review, workload: &Object, claim: &str) -> Hazard {
+    let kind = text_at(workload.value(), "kind").to_lowercase();
+    let name = workload.key.name();
+    let effect = format!("let several pods of {kind}/{name} write to the PVC {claim}, which corrupts a database");
+    let fix = format!(
+        "if the pods can share these files, declare the volume shared: set `x-copepod: {{shared: true}}` on it in a \
+         Compose file, or annotate its PVC with {SHARED_ANNOTATION}=true"
+    );
+
+    let key = Key::new(PERSISTENT_VOLUME_CLAIMS, workload.key.namespace(), claim);
+    review.hazard_to(&key, HazardKind::SecondWriter, effect, Some(fix), "let several pods write to one volume")
+}
+
+/// Returns the workload whose number of pods a write to this object may change.
+fn workload_of(view: &View, key: Key) -> Option<Key> {
+    if key.resource == HORIZONTAL_POD_AUTOSCALERS {
+        return target_of(view.object(&key)?);
+    }
+    WORKLOADS.iter().any(|(_, resource)| *resource == key.resource).then_some(key)
+}
+
+fn target_of(autoscaler: &Object) -> Option<Key> {
+    let target = &autoscaler.value()["spec"]["scaleTargetRef"];
+    let (_, resource) = WORKLOADS.into_iter().find(|(kind, _)| target["kind"] == *kind)?;
+    Some(Key::new(resource, autoscaler.key.namespace(), text_at(target, "name")))
+}
+
+/// Returns whether a workload may run several pods on one node: now, when it is started again, or under load.
+fn runs_several_pods(view: &View, workload: &Object) -> bool {
+    if workload.key.resource == DAEMON_SETS {
+        return has_surge(workload.value());
+    }
+
+    let before_stop = workload.meta.annotations.get(STOPPED).and_then(|replicas| replicas.parse::<u32>().ok());
+    let scales_out = |autoscaler: &Object| {
+        target_of(autoscaler).as_ref() == Some(&workload.key)
+            && find_number(autoscaler.value(), "spec.maxReplicas") > Some(1)
+    };
+
+    find_number(workload.value(), "spec.replicas") > Some(1)
+        || before_stop > Some(1)
+        || view.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(workload.key.namespace())).any(|it| scales_out(it))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        Patch, Request, RequestAction, Timestamp, TypedResource, User,
+        compose::SERVICE_LABEL,
+        k8s_openapi::api::{
+            apps::v1::{DaemonSet, Deployment, StatefulSet},
+            autoscaling::v2::HorizontalPodAutoscaler,
+            core::v1::PersistentVolumeClaim,
+            storage::v1::StorageClass,
+        },
+        persistent_volumes::LOCAL_PROVISIONER,
+        stops,
+    };
+    use copepod_registry::{TxnEnv, transact};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::tests::{cluster, roll};
+
+    fn create<T: TypedResource>(namespace: &str, name: &str, mut object: Value) -> Request {
+        object["apiVersion"] = json!(T::API_VERSION);
+        object["kind"] = json!(T::KIND);
+        object["metadata"]["name"] = json!(name);
+        Request::of::<T>(&User::system("admin"), namespace, name, "", RequestAction::Create { object })
+    }
+
+    fn patch(subresource: &str, patch: Value) -> Request {
+        let action = RequestAction::Patch { patch: Patch::Merge(patch) };
+        Request::of::<Deployment>(&User::system("admin"), "default", "db", subresource, action)
+    }
+
+    fn scale(replicas: u32) -> Request {
+        patch("scale", json!({"spec": {"replicas": replicas}}))
+    }
+
+    fn claim(edit: fn(&mut Value)) -> Request {
+        let mut claim = json!({"spec": {
+            "storageClassName": "local", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
+        }});
+        edit(&mut claim);
+        create::<PersistentVolumeClaim>("default", "data", claim)
+    }
+
+    /// Creates the workload `db`, which writes to the PVC `data`. `edit` gets its spec.
+    fn workload<T: TypedResource>(edit: impl FnOnce(&mut Value)) -> Request {
+        let pod = json!({
+            "containers": [{"name": "c", "image": "db:1", "volumeMounts": [{"name": "d", "mountPath": "/data"}]}],
+            "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}],
+        });
+        let labels = json!({"app": "db"});
+        let mut spec =
+            json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        edit(&mut spec);
+        create::<T>("default", "db", json!({"spec": spec}))
+    }
+
+    fn database(replicas: u32) -> Request {
+        workload::<Deployment>(|spec| spec["replicas"] = json!(replicas))
+    }
+
+    fn commit(view: &View, requests: &[Request]) -> View {
+        let mut seed = view.revision().0 + 100;
+        transact(view, requests, &mut TxnEnv { now: Timestamp::UNIX_EPOCH, dice: &mut || roll(&mut seed) })
+            .unwrap()
+            .view
+    }
+
+    /// Returns whether a request is refused after these earlier ones.
+    fn is_refused(earlier: &[Request], request: Request) -> bool {
+        let class = create::<StorageClass>("", "local", json!({"provisioner": LOCAL_PROVISIONER}));
+        let before = commit(&commit(&cluster(), &[class]), earlier);
+        let requests = &[request];
+        let after = &commit(&before, requests);
+
+        let review = Review { before: &before, after, requests, now: Timestamp::UNIX_EPOCH, may_read: &|_| true };
+        let found = hazards(&review);
+        assert!(found.iter().all(|hazard| hazard.id.as_str() == "second-writer:default/data"), "{found:?}");
+        !found.is_empty()
+    }
+
+    #[test]
+    fn only_the_step_to_several_replicas_is_refused() {
+        for (from, to, expected) in [(1, 2, true), (0, 3, true), (0, 1, false), (2, 3, false), (2, 1, false)] {
+            assert_eq!(is_refused(&[claim(|_| ()), database(from)], scale(to)), expected, "{from} to {to}");
+        }
+
+        assert!(is_refused(&[claim(|_| ())], database(2)));
+        assert!(is_refused(&[claim(|_| ())], workload::<StatefulSet>(|spec| spec["replicas"] = json!(2))));
+    }
+
+    #[test]
+    fn a_stopped_workload_starts_with_its_previous_replicas() {
+        let stop = patch("", stops::stop_patch(&json!({"spec": {"replicas": 2}})));
+        let start = patch("", stops::start_patch(&json!({"metadata": {"annotations": {STOPPED: "2"}}}), 0));
+        assert!(!is_refused(&[claim(|_| ()), database(2), stop], start));
+    }
+
+    #[test]
+    fn shared_foreign_and_read_only_volumes_may_have_several_pods() {
+        for claim in [
+            claim(|it| it["spec"]["accessModes"] = json!(["ReadWriteMany"])),
+            claim(|it| it["metadata"]["annotations"][SHARED_ANNOTATION] = json!("true")),
+            claim(|it| it["spec"]["storageClassName"] = json!("disks")),
+        ] {
+            assert!(!is_refused(&[claim, database(1)], scale(2)));
+        }
+
+        let reader = workload::<Deployment>(|spec| {
+            spec["template"]["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);
+        });
+        assert!(!is_refused(&[claim(|_| ()), reader], scale(2)));
+    }
+
+    #[test]
+    fn starting_first_is_consent_only_in_a_compose_file() {
+        for (label, surge, expected) in [(SERVICE_LABEL, 1, false), (SERVICE_LABEL, 0, true), ("tier", 1, true)] {
+            let service = workload::<Deployment>(|spec| {
+                spec["template"]["metadata"]["labels"][label] = json!("db");
+                spec["strategy"] = json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1}});
+            });
+            assert_eq!(is_refused(&[claim(|_| ()), service], scale(2)), expected, "{label} {surge}");
+        }
+    }
+
+    #[test]
+    fn an_autoscaler_counts_with_its_maximum() {
+        let autoscaler = |name: &str, max: u32| {
+            let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": name});
+            let spec = json!({"scaleTargetRef": target, "maxReplicas": max});
+            create::<HorizontalPodAutoscaler>("default", "auto", json!({"spec": spec}))
+        };
+
+        for (name, max, expected) in [("db", 3, true), ("db", 1, false), ("web", 3, false)] {
+            assert_eq!(is_refused(&[claim(|_| ()), database(1)], autoscaler(name, max)), expected, "{name} {max}");
+        }
+        assert!(!is_refused(&[claim(|_| ()), database(1), autoscaler("db", 3)], scale(2)));
+    }
+
+    #[test]
+    fn a_daemon_set_has_two_pods_on_a_node_only_with_a_surge() {
+        let surge = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
+        assert!(is_refused(&[claim(|_| ())], workload::<DaemonSet>(|spec| spec["updateStrategy"] = surge)));
+        assert!(!is_refused(&[claim(|_| ())], workload::<DaemonSet>(|_| ())));
+    }
+}
