@@ -23,6 +23,7 @@ pub mod encryption_status;
 pub mod events;
 pub mod exposition;
 mod failure_kinds;
+pub mod forecasts;
 pub mod hazards;
 pub mod images;
 pub mod ingress;

@@ -135,9 +135,6 @@ pub struct ApplyResult {
     /// For a dry run, the changed fields in the form that the history uses.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub fields: Value,
-    /// A warning for each mount that is taken from the PVC with its data.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub remounts: Vec<String>,
     /// The change is made after a migration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub deferred: bool,

@@ -19,7 +19,6 @@ use copepod_certificates::commands::CertificateCommands;
 use copepod_loops::{
     plan,
     scheduling::{MemoryPeaks, SCHEDULING_SECONDS},
-    volume_forecast,
 };
 use copepod_membership::{
     MembershipError, admin_renewal,
@@ -306,7 +305,7 @@ impl<'a> Assembly<'a> {
             }),
             history: self.opened.history.clone(),
             audit: Some(self.opened.audit.clone()),
-            deleted_volumes: Some(Arc::new(volume_forecast::answer)),
+            review: Some(plan::review_changes),
             diagnostics: Some(services.alerts.clone()),
             certificates: Some(Arc::new(CertificateCommands {
                 store: self.store.clone(),

@@ -40,13 +40,15 @@ mod volume_backups;
 mod volume_commands;
 mod watch_event_cache;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{
-    Key, Request, StatusResult,
+    Key, Request, StatusResult, Timestamp,
     acme::AcmeSetting,
     backups::{VolumeBackupQuery, VolumeBackupRoute},
+    forecasts::ForecastReply,
+    hazards::Hazard,
 };
 use copepod_store::{ClusterStore, View, cluster_store::BoxFuture};
 use http::{HeaderMap, Method};
@@ -96,8 +98,8 @@ pub struct ApiServerConfig {
     pub self_connection: Option<SelfConnection>,
     /// Without it, questions about the past are refused.
     pub history: Option<HistorySource>,
-    /// Without it, `/copepod/v1/deleted-volumes` is not served.
-    pub deleted_volumes: Option<Forecaster>,
+    /// Without it, no write has hazards.
+    pub review: Option<Reviewer>,
     /// Without it, `/copepod/v1/plan` is not served.
     pub plan: Option<Forecaster>,
     /// Without it, `/copepod/v1/diagnosis`, `/copepod/v1/alerts` and `/copepod/v1/disks` are not served.
@@ -165,10 +167,12 @@ pub trait VolumeBackupEndpoint: Send + Sync {
 /// Says what requests would lead to, given which objects the user may read and whether the user still waits. It may
 /// block. A function, because it takes the controllers.
 pub type Forecaster = Arc<
-    dyn Fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<serde_json::Value>
-        + Send
-        + Sync,
+    dyn Fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<ForecastReply> + Send + Sync,
 >;
+
+/// Returns the hazards of requests, given the objects that they leave unchanged and those that the user may read. It
+/// may block.
+pub type Reviewer = fn(&View, &[Request], &BTreeSet<Key>, Timestamp, &dyn Fn(&Key) -> bool) -> Vec<Hazard>;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

@@ -132,7 +132,9 @@ impl ApiRoute {
 fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
     let (moment, route) = match path {
         ["apply"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Apply)),
-        ["deleted-volumes"] => return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes)),
+        ["deleted-volumes"] if copepod_api::Gate::ReviewedDeletions.is_needed() => {
+            return Ok(ApiRoute::Transactions(TxnEndpoint::DeletedVolumes));
+        }
         ["diagnosis"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Diagnosis))),
         ["status"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Status))),
         ["alerts"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Diagnostics(DiagnosticsEndpoint::Alerts))),

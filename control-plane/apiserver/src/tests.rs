@@ -12,6 +12,7 @@ mod console;
 mod conversion;
 mod encodings;
 mod forecasts;
+mod hazards;
 mod history;
 mod hostile;
 mod kubectl;

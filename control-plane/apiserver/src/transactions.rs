@@ -10,6 +10,7 @@ pub(crate) mod past_objects;
 mod relay;
 mod releases;
 mod request;
+pub(crate) mod review;
 mod usage;
 
 use std::sync::Arc;
@@ -17,12 +18,16 @@ use std::sync::Arc;
 use axum::{body::Body, extract::Request as HttpRequest, response::Response};
 use bytes::Bytes;
 use copepod_api::{
-    Gate, Key, Request, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
+    Gate, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
+    hazards::Acceptance,
     json::set_field,
     releases::is_record,
-    request::{TxnPurpose, refusals::TXN_TOO_LARGE},
-    resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS},
+    request::{
+        TxnPurpose,
+        refusals::{TXN_TOO_LARGE, combine_refusals},
+    },
+    resource::PERSISTENT_VOLUME_CLAIMS,
     stored_value,
     transactions::{AppliedChange, ApplyResponse, ApplyResult, ServerLimits},
     volume_copies::VolumeRecord,
@@ -31,11 +36,7 @@ use copepod_base::task;
 use copepod_gateways::access_changes::{self, StoredWrite};
 use copepod_history::{FieldChange, changed_fields};
 use copepod_registry::{Catalog, REQUESTS_MAX};
-use copepod_releases::{
-    remounts::WorkloadWrites,
-    replacements::{running_sets, second_writer_warning},
-    transaction::ForeignWrite,
-};
+use copepod_releases::transaction::ForeignWrite;
 use copepod_store::View;
 use http::{HeaderMap, Method, header::CONTENT_LENGTH};
 use loss_warnings::LossWarnings;
@@ -92,8 +93,10 @@ pub async fn answer(
     }
     match (endpoint, request.method()) {
         (TxnEndpoint::Apply, &Method::GET | &Method::POST) => apply(front, request, user).await,
-        (TxnEndpoint::DeletedVolumes | TxnEndpoint::Plan, &Method::POST) => {
-            forecasts::answer(front, request, user, endpoint).await
+        (TxnEndpoint::Plan, &Method::POST) => forecasts::answer(front, request, user).await,
+        (TxnEndpoint::DeletedVolumes, &Method::POST) => {
+            let _body = front.bodies.read(&user, &request.headers().clone(), request.into_body()).await;
+            Ok(response::value(200, &json!({"volumes": []}), Encoding::Json))
         }
         (TxnEndpoint::Diagnostics(endpoint), _) => diagnostics::answer(front, request, user, endpoint).await,
         (TxnEndpoint::Usage, &Method::GET) => usage::answer(front, request, user).await,
@@ -147,6 +150,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         let txn = parsed.map_or_else(|| parse_transaction(&bytes), Ok)?;
         let all = txn.authorized_requests(&user, judge.view(), &judge)?;
         check_undo_size(judge.view(), &all.requests)?;
+        check_claims_stay(judge.view(), &all.requests)?;
         if all.release.is_none() && !all.is_dry_run {
             copepod_releases::check_not_migrating(judge.view(), &all.requests, Timestamp::now())?;
         }
@@ -155,15 +159,26 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         Ok((all, loss_warnings))
     };
     let (prepared, loss_warnings) = blocking(prepare).await?;
-    let ClientTxnRequests { requests, kept, release, is_dry_run, mut foreign } =
+    let ClientTxnRequests { mut requests, kept, release, is_dry_run, mut foreign } =
         releases::replace_gone_images(front, prepared, authorizer.clone()).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
     notes.objects(&view, keys.iter().cloned());
     notes.set_incomplete(false);
-    let mut results = submit(front, &view, requests, is_dry_run).await?;
+
+    let acceptance = Acceptance::of_query(uri.query()).unwrap_or_default();
+    let mut accepted = Vec::new();
+    let mut results;
+    if is_dry_run || release.is_some() {
+        results = submit(front, &view, requests.clone(), is_dry_run).await?;
+        accepted = review::after_dry_run(front, &acceptance, authorizer.clone(), requests, &results).await?;
+    } else {
+        review::before_submit(front, &acceptance, &mut requests).await?;
+        results = submit(front, &view, requests, is_dry_run).await?;
+    }
+
     let release = match release {
         Some(draft) => {
-            releases::start(front, draft, authorizer, (&keys, &mut results), &mut foreign, is_dry_run).await?
+            releases::start(front, draft, authorizer, (&keys, &mut results), &mut foreign, accepted, is_dry_run).await?
         }
         None => None,
     };
@@ -208,10 +223,8 @@ async fn submit(
 ) -> StatusResult<Vec<ApplyResult>> {
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
-    let is_rollback = requests.iter().any(|it| matches!(it.options.purpose, Some(TxnPurpose::Rollback(_))));
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
     let mut results = Vec::with_capacity(targets.len());
-    let mut workloads = WorkloadWrites { is_rollback, ..WorkloadWrites::default() };
     let has_routes = targets.iter().any(|(target, _)| access_changes::is_route(&target.key()));
     let mut route_writes = Vec::new();
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
@@ -228,16 +241,6 @@ async fn submit(
         }
         let mut warnings = reply.warnings.clone();
         warnings.extend(deletion_warning(view, &key).filter(|_| !*is_deletion));
-        if *is_deletion {
-            workloads.deleted.insert(key.clone());
-        } else if copepod_releases::has_template(&key.resource) {
-            let workload = stored_value(&reply.body);
-            let stored =
-                view.object(&key).filter(|_| key.resource == DEPLOYMENTS && change != AppliedChange::Unchanged);
-            let running = stored.into_iter().flat_map(|stored| running_sets(view, stored));
-            warnings.extend(running.filter_map(|set| second_writer_warning(set, &workload)).take(1));
-            workloads.applied.insert(key.clone(), workload);
-        }
 
         let mut result = ApplyResult { warnings, ..ApplyResult::new(&key, change) };
         if shows_fields && !fields.is_empty() {
@@ -247,18 +250,14 @@ async fn submit(
         tokio::task::consume_budget().await;
     }
 
-    for ((target, _), result) in targets.iter().zip(&mut results).filter(|(_, result)| result.is_change()) {
-        result.remounts = workloads.remounts(view, &target.key());
-        tokio::task::consume_budget().await;
-    }
     if has_routes {
-        warn_of_access_changes(view.clone(), route_writes, &mut results).await;
+        warn_of_closed_routes(view.clone(), route_writes, &mut results).await;
     }
     Ok(results)
 }
 
-/// Adds the warnings about hosts that lose an access rule. The transaction may be committed, so this cannot fail it.
-async fn warn_of_access_changes(view: View, writes: Vec<StoredWrite>, results: &mut [ApplyResult]) {
+/// Adds the warnings about routes that reject all requests. The transaction may be committed, so this cannot fail it.
+async fn warn_of_closed_routes(view: View, writes: Vec<StoredWrite>, results: &mut [ApplyResult]) {
     let warnings = blocking(move || Ok(access_changes::warnings(&view, &writes, Timestamp::now()))).await;
     for (key, warning) in warnings.unwrap_or_default() {
         let place = ApplyResult::new(&key, AppliedChange::Unchanged).place;
@@ -271,16 +270,31 @@ async fn warn_of_access_changes(view: View, writes: Vec<StoredWrite>, results: &
 /// For a write to an object that is being deleted, which the write does not stop.
 fn deletion_warning(view: &View, key: &Key) -> Option<String> {
     view.object(key).filter(|object| object.meta.is_terminating())?;
-    let volume = view.bound_volume(key.namespace(), key.name()).filter(|_| key.resource == PERSISTENT_VOLUME_CLAIMS);
-    let cure = match volume.filter(|volume| VolumeRecord::of(volume).is_some()) {
-        Some(volume) => format!(
-            "it goes with its last pod. To keep its files, an administrator runs `copepod volume adopt {}`; or undo the \
-             deletion once the PVC is gone",
-            volume.key().name()
-        ),
-        None => "apply it again once it is gone".to_owned(),
+    let (resource, name) = (&key.resource, &key.name);
+    Some(format!("{resource} {name} is being deleted, and an apply does not stop that; apply it again once it is gone"))
+}
+
+/// Refuses to apply a PVC that is being deleted, because the apply would succeed and the data would still go.
+fn check_claims_stay(view: &View, requests: &[Request]) -> StatusResult<()> {
+    let refusal = |request: &Request| {
+        let is_applied = matches!(request.action, RequestAction::Patch { patch: Patch::Apply(_) })
+            && matches!(request.options.purpose, Some(TxnPurpose::Apply(_)));
+        let key = (is_applied && request.target.resource == PERSISTENT_VOLUME_CLAIMS).then(|| request.target.key())?;
+        view.object(&key).filter(|claim| claim.meta.is_terminating())?;
+
+        let volume = view.bound_volume(key.namespace(), key.name()).filter(|it| VolumeRecord::of(it).is_some());
+        let fix = match volume {
+            Some(volume) => format!(
+                "it goes with its last pod. To keep its files, an administrator runs `copepod volume adopt {}`; or undo \
+                 the deletion once the PVC is gone",
+                volume.key().name()
+            ),
+            None => "apply it again once it is gone".to_owned(),
+        };
+        let why = format!("the PVC {} is being deleted, and an apply does not stop that; {fix}", key.name);
+        Some(Status::new(422, "BeingDeleted", why))
     };
-    Some(format!("{} {} is being deleted, and an apply does not stop that; {cure}", key.resource, key.name))
+    combine_refusals(requests.iter().enumerate().filter_map(|(index, it)| Some((index, refusal(it)?))).collect())
 }
 
 fn stated_length(headers: &HeaderMap) -> Option<usize> {

@@ -3,6 +3,8 @@
 //! Each rule compares the cluster before and after the requests. It returns at once unless a request concerns it, so
 //! that an ordinary deploy pays nothing.
 
+mod deletes_data;
+mod detaches_data;
 mod nodes;
 mod second_writer;
 mod sites;
@@ -13,14 +15,15 @@ use copepod_api::{
     Key, Request, Timestamp,
     hazards::{Hazard, HazardKind},
 };
-use copepod_registry::{TxnEnv, transact};
 use copepod_store::View;
 
-use crate::fork::Fork;
+use crate::{drains::remove_webhooks, fork::Fork};
 
 #[rustfmt::skip]
 const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
     // Data.
+    deletes_data::find,
+    detaches_data::find,
 
     // Writers.
     second_writer::hazards,
@@ -72,18 +75,43 @@ impl Review<'_> {
 
     /// Calls `play` with a fork on which the requests are committed, and on which no controller has run yet.
     fn with_fork<T>(&self, play: impl FnOnce(&mut Fork) -> T) -> T {
-        let mut dice = dice(self.before);
-        let mut fork = Fork::of(self.before, self.now, &mut dice);
-        let _ = fork.commit(self.requests);
-        play(&mut fork)
+        play(&mut fork_with(self.before, self.requests, self.now, &mut dice(self.before)))
     }
 }
 
-/// Carries out requests on a copy of the view, and returns their hazards. Requests that are refused have none.
+/// Carries out requests on a copy of the view, and returns their hazards.
 pub fn review(view: &View, requests: &[Request], now: Timestamp, may_read: &dyn Fn(&Key) -> bool) -> Vec<Hazard> {
-    let Ok(done) = transact(view, requests, &mut TxnEnv { now, dice: &mut dice(view) }) else { return Vec::new() };
+    review_changes(view, requests, &BTreeSet::new(), now, may_read)
+}
 
-    Review { before: view, after: &done.view, requests, now, may_read }.hazards()
+/// Does the same, without carrying out the requests for objects that a dry run has found to stay `unchanged`.
+pub fn review_changes(
+    view: &View,
+    requests: &[Request],
+    unchanged: &BTreeSet<Key>,
+    now: Timestamp,
+    may_read: &dyn Fn(&Key) -> bool,
+) -> Vec<Hazard> {
+    let changes: Vec<Request> = requests.iter().filter(|it| !unchanged.contains(&it.target.key())).cloned().collect();
+    let after = fork_with(view, &changes, now, &mut dice(view)).view;
+
+    Review { before: view, after: &after, requests, now, may_read }.hazards()
+}
+
+/// Returns a fork with the requests committed.
+///
+/// A fork cannot call webhooks, and their refusals would hide every hazard. So it has no admission webhooks, and skips
+/// a request that is refused anyway, for example because it needs a conversion webhook.
+fn fork_with<'a>(view: &View, requests: &[Request], now: Timestamp, dice: &'a mut dyn FnMut() -> u64) -> Fork<'a> {
+    let mut fork = Fork::of(view, now, dice);
+    remove_webhooks(&mut fork);
+
+    if fork.commit(requests).is_err() {
+        for request in requests.chunks(1) {
+            let _ = fork.commit(request);
+        }
+    }
+    fork
 }
 
 /// Returns numbers for the UIDs and names on a fork. They depend only on the view, so a review is repeatable.

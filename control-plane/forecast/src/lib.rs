@@ -16,7 +16,6 @@ mod owners;
 pub mod rebalancing;
 mod reboots;
 mod standbys;
-mod volumes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +46,6 @@ pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
 pub use owners::{nodes_of_workload, workload_of};
 pub use reboots::plan_reboot;
 pub use standbys::{StandbyDuty, StandbyNodeState, StandbyTask, StandbyWork, standby_node};
-pub use volumes::{DeletedVolume, VolumeFate, VolumeForecast, deleted_volumes};
 
 /// An object before and after; `None` if it is not there.
 pub type ForecastChange = (Option<Arc<Object>>, Option<Arc<Object>>);

@@ -11,4 +11,3 @@ mod panics;
 pub mod plan;
 pub mod rebalancing;
 pub mod scheduling;
-pub mod volume_forecast;

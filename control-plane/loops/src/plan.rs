@@ -15,9 +15,11 @@ use axum::{
 };
 use copepod_api::{
     CollectMap, Key, Object, Request, Resource, Status, StatusResult, Timestamp,
+    forecasts::{ForecastChangeKind, ForecastEntry, ForecastReply},
     k8s_openapi::api::core::v1::Pod,
     persistent_volumes::SELECTED_NODE_ANNOTATION,
     resource::{CONTROLLER_REVISIONS, ENDPOINT_SLICES, ENDPOINTS, EVENTS, JOBS, PERSISTENT_VOLUMES, PODS},
+    transactions::ObjectPlace,
 };
 use copepod_base::task;
 use copepod_controllers::ALL;
@@ -29,7 +31,9 @@ use copepod_scheduler::MeasuredMemory;
 use copepod_store::{ClusterStore, View};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+
+pub use copepod_forecast::hazards::review_changes;
 
 /// Resources that a plan leaves out, because they only follow from the others.
 const DERIVED_RESOURCES: [Resource; 4] = [EVENTS, ENDPOINT_SLICES, ENDPOINTS, CONTROLLER_REVISIONS];
@@ -50,7 +54,7 @@ pub fn plan(
     members: Vec<RaftMember>,
     may_read: &dyn Fn(&Key) -> bool,
     is_awaited: &dyn Fn() -> bool,
-) -> StatusResult<Value> {
+) -> StatusResult<ForecastReply> {
     let (began, mut dice) = (Instant::now(), StdRng::from_rng(&mut rand::rng()));
     let goes_on = || is_awaited() && began.elapsed() < PLAY_MAX;
     let servers =
@@ -62,13 +66,15 @@ pub fn plan(
     let changes = forecast.changes.iter().filter(|(key, _)| !DERIVED_RESOURCES.contains(&key.resource));
     let changes: Vec<_> =
         changes.filter_map(|(key, (before, after))| Some((key, change(key, before, after)?))).collect();
-    let shown: Vec<&Value> = changes.iter().filter(|(key, _)| may_read(key)).map(|(_, change)| change).collect();
-    let mut answer = json!({"settled": forecast.is_settled, "hidden": changes.len() - shown.len(), "changes": shown});
-
-    let down = forecast.downtime.iter().filter(|key| may_read(key));
-    answer["downtime"] = down
-        .map(|key| json!({"plural": key.resource.plural, "namespace": key.namespace(), "name": key.name()}))
-        .collect();
+    let n_changes = changes.len();
+    let changes: Vec<ForecastEntry> = changes.into_iter().filter(|(key, _)| may_read(key)).map(|(_, it)| it).collect();
+    let mut answer = ForecastReply {
+        settled: forecast.is_settled,
+        hidden: n_changes - changes.len(),
+        changes,
+        downtime: forecast.downtime.iter().filter(|key| may_read(key)).map(ObjectPlace::of).collect(),
+        ..ForecastReply::default()
+    };
 
     // The status of a drain is part of its Node, which the requests are allowed to write.
     if !forecast.drains.is_empty() {
@@ -76,40 +82,46 @@ pub fn plan(
             .preempted
             .iter()
             .map(|key| if may_read(key) { key.name.to_string() } else { "(hidden)".to_owned() });
-        answer["preempted"] = preempted.collect();
-        answer["drains"] = json!(forecast.drains);
-        answer["hazards"] = json!(forecast.drain_hazards(view, may_read));
+        answer.preempted = Some(preempted.collect());
+        answer.hazards = Some(forecast.drain_hazards(view, may_read));
+        answer.drains = forecast.drains;
 
         forecast.checks.volumes.retain(|volume| may_read(&volume.claim.key()));
-        answer["checks"] = json!(forecast.checks);
+        answer.checks = json!(forecast.checks);
     }
     Ok(answer)
 }
 
-fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) -> Option<Value> {
+fn change(key: &Key, before: &Option<Arc<Object>>, after: &Option<Arc<Object>>) -> Option<ForecastEntry> {
     let value = |object: &Object| serde_json::from_slice(&object.bytes_without_managed_fields()).ok();
     let what = match (before, after) {
         (None, None) => return None,
-        (None, Some(_)) => "created",
-        (Some(_), None) => "deleted",
+        (None, Some(_)) => ForecastChangeKind::Created,
+        (Some(_), None) => ForecastChangeKind::Deleted,
         // A failed Job is replaced, so that it runs again.
-        (Some(before), Some(after)) if key.resource == JOBS && before.meta.uid != after.meta.uid => "created",
+        (Some(before), Some(after)) if key.resource == JOBS && before.meta.uid != after.meta.uid => {
+            ForecastChangeKind::Created
+        }
         // Simulated nodes do not remove files, which is all that such a volume waits for.
-        (_, Some(after)) if key.resource == PERSISTENT_VOLUMES && after.meta.is_terminating() => "deleted",
+        (_, Some(after)) if key.resource == PERSISTENT_VOLUMES && after.meta.is_terminating() => {
+            ForecastChangeKind::Deleted
+        }
         (Some(before), Some(after)) if changed_fields(value(before), value(after)).is_empty() => return None,
-        (Some(_), Some(_)) => "changed",
+        (Some(_), Some(_)) => ForecastChangeKind::Changed,
     };
     let pod = after.as_ref().or(before.as_ref()).filter(|object| object.key.resource == PODS);
-    let mut change = json!({
-        "group": key.resource.group, "plural": key.resource.plural, "namespace": key.namespace(), "name": key.name(),
-        "change": what, "node": pod.map(|pod| &pod.node), "waits": pod.and_then(|pod| unscheduled(pod)),
-    });
+
     // As "changed", the first pod of a claim would read like an edit of the volume.
     let is_placed = |claim: &Object| claim.meta.annotations.contains_key(SELECTED_NODE_ANNOTATION);
-    if before.as_deref().map(is_placed) == Some(false) && after.as_deref().is_some_and(is_placed) {
-        change["outcome"] = json!("bound");
-    }
-    Some(change)
+    let is_bound = before.as_deref().map(is_placed) == Some(false) && after.as_deref().is_some_and(is_placed);
+    Some(ForecastEntry {
+        place: ObjectPlace::of(key),
+        change: what,
+        node: pod.and_then(|pod| pod.node.as_deref()).map(str::to_owned),
+        waits: pod.and_then(|pod| unscheduled(pod)),
+        outcome: is_bound.then(|| "bound".to_owned()),
+        ..ForecastEntry::default()
+    })
 }
 
 /// Why a pod is not scheduled.

@@ -25,7 +25,6 @@ pub mod pod_template;
 mod previous_states;
 mod pushed_tags;
 pub mod records;
-pub mod remounts;
 mod removed_fields;
 pub mod replacements;
 mod restarts;
@@ -53,7 +52,8 @@ use copepod_api::{
 use copepod_store::View;
 pub use draft::ReleaseDraft;
 pub use export::namespace_manifests;
-pub use images::{has_template, pushed_source};
+use images::has_template;
+pub use images::pushed_source;
 pub use ownership::has_ended;
 pub use pushed_tags::move_tags;
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config};

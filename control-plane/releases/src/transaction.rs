@@ -65,6 +65,7 @@ impl TxnWrites {
             creation_refused: None,
             purpose,
             changes_variables,
+            accepted: Vec::new(),
         };
         let request = |key: Key, version: &str, action| {
             let (namespace, name) = (key.name.namespace, key.name.name);

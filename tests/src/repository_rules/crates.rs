@@ -46,7 +46,10 @@ pub const CRATES: &[CrateRule] = &[
     pure("scheduler", &["api", "store"]),
     pure("releases", &["api", "store", "access", "gateways"]),
     pure("controllers", &["api", "problems", "store", "gateways", "releases", "scheduler"]),
-    pure("forecast", &["api", "upgrades", "store", "problems", "registry", "scheduler", "controllers"]),
+    pure(
+        "forecast",
+        &["api", "upgrades", "store", "problems", "gateways", "registry", "releases", "scheduler", "controllers"],
+    ),
     pure("volume-operations", &["api", "upgrades", "store", "controllers", "forecast"]),
     pure("diagnosis", &["api", "problems", "upgrades", "store", "releases", "scheduler", "controllers"]),
     pure("alerts", &["api", "problems", "store", "controllers", "gateways", "diagnosis"]),

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{Status, StatusResult, hazards::Acceptance, transactions::ApplyResponse};
+use copepod_api::{
+    Status, StatusResult,
+    hazards::Acceptance,
+    transactions::{ApplyResponse, ObjectPlace},
+};
 use copepod_project::{
     compose::variables::edit::VariableEdit,
     identity::{ProjectClues, ProjectUse, identify},
@@ -53,8 +57,8 @@ pub struct ChangeOutcome {
     /// The running services that keep an old value.
     pub unreached: Vec<String>,
     /// For a dry run, the workloads that would be down, as a forecast lists them.
-    #[serde(skip_serializing_if = "Value::is_null")]
-    pub downtime: Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub downtime: Vec<ObjectPlace>,
 }
 
 /// Returns an error in the form in which the console expects it.
@@ -130,10 +134,10 @@ async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResul
     secret_fields::hide_in_results(&mut response.results, &plan);
 
     let mut warnings = plan.warnings.clone();
-    let mut downtime = Value::Null;
+    let mut downtime = Vec::new();
     if mode == ChangeMode::DryRun && plan.request.release.is_some() {
         match transactions.forecast_whole().await? {
-            Ok(forecast) => downtime = forecast["downtime"].clone(),
+            Ok(forecast) => downtime = forecast.downtime,
             Err(status) => warnings.push(format!("the downtime of services is not shown: {}", status.message())),
         }
     }

@@ -15,11 +15,11 @@ use copepod_api::{
 use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
 use serde_json::Value;
 
-use self::one_by_one::needs;
+use self::{forecast::ForecastResult, one_by_one::needs};
 use super::releases;
 use crate::{
     cluster::targets::{self, label_at},
-    connection::{Client, ObjectResult, rest_mapper::RestMapper, transactions::encode},
+    connection::{Client, rest_mapper::RestMapper, transactions::encode},
     error::{CliError, CliResult, FailureCause, combine_errors, refused},
     manifests::refusal_of,
     output::{field_lines, plain, with_progress},
@@ -300,7 +300,7 @@ impl<'a> Transactions<'a> {
     }
 
     /// What the server's controllers would make of it, if it is one transaction and the server tells this user.
-    pub async fn forecast(&self, checked: &CheckedParts) -> CliResult<ObjectResult> {
+    pub async fn forecast(&self, checked: &CheckedParts) -> ForecastResult {
         if checked.parts.len() != 1 {
             return Ok(Err(Status::too_large(format!("it takes {} transactions", checked.parts.len()))));
         }
@@ -308,7 +308,7 @@ impl<'a> Transactions<'a> {
     }
 
     /// Asks what all manifests would lead to as one transaction.
-    pub async fn forecast_whole(&self) -> CliResult<ObjectResult> {
+    pub async fn forecast_whole(&self) -> ForecastResult {
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         forecast::ask(self.client, encode(&self.part_request(&all, &(0..all.len()), false))?).await
     }

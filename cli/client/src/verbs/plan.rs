@@ -7,9 +7,10 @@ use clap::Args;
 use copepod_api::{
     CollectMap, Kind, Timestamp,
     drain::{DrainRequest, EvictionLoss},
+    forecasts::{ForecastChangeKind, ForecastEntry, ForecastReply},
     json::{self, set_field},
     pulled_images::TagRefresh,
-    transactions::{AppliedChange, ObjectPlace},
+    transactions::{AppliedChange, ApplyResult},
 };
 use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
 use serde::Deserialize;
@@ -87,7 +88,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         Some(transactions) => transactions.check().await?,
         None => None,
     };
-    let (mut forecast, kinds) = match transactions.zip(checked) {
+    let (forecast, kinds) = match transactions.zip(checked) {
         Some((transactions, checked)) => {
             let kinds = transactions.kinds().await;
             print_warnings(&checked.results, &kinds);
@@ -108,6 +109,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
             (forecast, kinds_of(manifests))
         }
     };
+    let mut forecast = json!(forecast);
     secret_fields::hide(json::each(&mut forecast, "changes"), &planned);
     set_field(&mut forecast, ["variables"], variables.to_json());
     set_field(&mut forecast, ["images"], json!(images.choices));
@@ -135,7 +137,7 @@ fn print(
         set_field(&mut forecast, ["cluster"], cluster.name_or_address().into());
         println!("{forecast:#}");
     } else {
-        let lines = forecast::lines(&forecast, kinds);
+        let lines = forecast::lines(&ForecastReply::deserialize(&forecast).unwrap_or_default(), kinds);
         lines.iter().for_each(|line| println!("{line}"));
         if lines.is_empty() && !changes_files {
             println!("nothing would change");
@@ -219,24 +221,28 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
 }
 
 /// Adds what only the dry run knows: the changed fields, and what is pruned as opposed to what follows from that.
-fn with_results(mut forecast: Value, checked: &CheckedParts) -> Value {
+fn with_results(mut forecast: ForecastReply, checked: &CheckedParts) -> ForecastReply {
     let results: BTreeMap<_, _> = checked.results.iter().map(|result| (&result.place, result)).collect_map();
-    for change in json::each(&mut forecast, "changes") {
-        match ObjectPlace::deserialize(&*change).ok().and_then(|place| results.get(&place).copied()) {
-            Some(result) if result.change == AppliedChange::Deleted => set_field(change, ["pruned"], true.into()),
-            Some(result) if result.fields.is_array() => set_field(change, ["fields"], result.fields.clone()),
-            _ => (),
+    for entry in &mut forecast.changes {
+        if let Some(result) = results.get(&entry.place) {
+            entry.pruned = result.change == AppliedChange::Deleted;
+            entry.fields = result.fields.clone();
         }
     }
     forecast
 }
 
 /// The results of a dry run, in the form of a forecast.
-fn direct_changes(checked: CheckedParts) -> Value {
-    let mut changes: Vec<Value> = checked.results.iter().filter(|it| it.is_change()).map(|it| json!(it)).collect();
-    changes
-        .iter_mut()
-        .filter(|change| change["change"] == "configured")
-        .for_each(|change| set_field(change, ["change"], "changed".into()));
-    json!({ "changes": changes })
+fn direct_changes(checked: CheckedParts) -> ForecastReply {
+    let entry = |ApplyResult { place, change, fields, .. }| {
+        let change = match change {
+            AppliedChange::Created => ForecastChangeKind::Created,
+            AppliedChange::Deleted => ForecastChangeKind::Deleted,
+            _ => ForecastChangeKind::Changed,
+        };
+        // With an outcome, a pod is listed instead of counted by its node, which is not known.
+        ForecastEntry { place, change, fields, outcome: Some(change.to_string()), ..ForecastEntry::default() }
+    };
+    let changes = checked.results.into_iter().filter(ApplyResult::is_change).map(entry).collect();
+    ForecastReply { settled: true, changes, ..ForecastReply::default() }
 }

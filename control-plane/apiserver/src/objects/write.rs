@@ -6,8 +6,9 @@ use std::time::Duration;
 use axum::{extract::Request as HttpRequest, response::Response};
 use copepod_access::{AccessRequest, permissions::ExtraPermission};
 use copepod_api::{
-    DeleteOptions, Patch, Request, RequestAction, Revision, Status, StatusResult, Timestamp, User, WriteOptions,
+    DeleteOptions, Key, Patch, Request, RequestAction, Revision, Status, StatusResult, Timestamp, User, WriteOptions,
     WriteResponse,
+    hazards::Acceptance,
     k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta,
     request::{DeletionPropagation, FieldValidation},
     schema::Schema,
@@ -30,6 +31,7 @@ use crate::{
         request_info::RequestInfo,
         response, users,
     },
+    transactions::review,
 };
 
 /// The number of objects of a collection that are deleted in one transaction.
@@ -66,6 +68,7 @@ pub async fn answer(
         return Ok(response);
     }
 
+    let acceptance = Acceptance::of_query(parts.uri.query());
     let mut options = options(verb, &parts.headers, query)?;
     let mut warnings = Vec::new();
     let mut judged = |decoded: DecodedBody, schema: Option<&Schema>| {
@@ -84,7 +87,9 @@ pub async fn answer(
             let (delete, dry_run) = delete_options(&parts.headers, &body.bytes, query)?;
             options.dry_run |= dry_run;
             if verb == "deletecollection" {
-                return Box::pin(delete_collection(front, user, info, query, wanted, delete, options)).await;
+                let action = RequestAction::Delete { options: delete };
+                let request = Request { user, target: info.target(), action, options };
+                return Box::pin(delete_collection(front, info, query, wanted, request, acceptance)).await;
             }
             RequestAction::Delete { options: delete }
         }
@@ -101,8 +106,11 @@ pub async fn answer(
             front.access.at(&front.store.view()).refusal(&user, &AccessRequest::Object(creation));
     }
 
-    let request = Request { user, target: info.target(), action, options };
-    let replies = match submit(&*front.store, vec![request]).await {
+    let mut requests = vec![Request { user, target: info.target(), action, options }];
+    if let Some(acceptance) = &acceptance {
+        Box::pin(review::before_submit(front, acceptance, &mut requests)).await?;
+    }
+    let replies = match submit(&*front.store, requests).await {
         Ok(replies) => replies,
         Err(refusal) => return Err(refusal.with_warnings(warnings)),
     };
@@ -288,28 +296,33 @@ fn delete_options(headers: &HeaderMap, bytes: &[u8], query: &Query) -> StatusRes
 /// counts as deleted.
 async fn delete_collection(
     front: &ApiFrontend,
-    user: User,
     info: &RequestInfo,
     query: &Query,
     wanted: &ResponseFormat,
-    delete: DeleteOptions,
-    options: WriteOptions,
+    deletion: Request,
+    acceptance: Option<Acceptance>,
 ) -> StatusResult<Response> {
     list_options::check(query, false)?;
     let selection = Selection::of(info, query)?;
     let view = read::view(&*front.store, None).await?;
     let objects = selection.all(front, &view).await?;
+    let deletion_of = |key: &Key| {
+        let mut request = deletion.clone();
+        request.target.namespace = key.name.namespace.clone();
+        request.target.name = key.name.name.clone();
+        request
+    };
+
+    let mut accepted = Vec::new();
+    if let Some(acceptance) = acceptance.filter(|_| !objects.is_empty()) {
+        let mut all: Vec<Request> = objects.iter().map(|object| deletion_of(&object.key)).collect();
+        review::before_submit(front, &acceptance, &mut all).await?;
+        accepted = all.swap_remove(0).options.accepted;
+    }
+
     for batch in objects.chunks(DELETE_BATCH) {
-        let mut requests: Vec<Request> = batch
-            .iter()
-            .map(|object| {
-                let mut target = info.target();
-                target.namespace = object.key.name.namespace.clone();
-                target.name = object.key.name.name.clone();
-                let action = RequestAction::Delete { options: delete.clone() };
-                Request { user: user.clone(), target, action, options: options.clone() }
-            })
-            .collect();
+        let mut requests: Vec<Request> = batch.iter().map(|object| deletion_of(&object.key)).collect();
+        requests[0].options.accepted.clone_from(&accepted);
         while !requests.is_empty() {
             let refusal = match submit(&*front.store, requests.clone()).await {
                 Ok(_) => break,

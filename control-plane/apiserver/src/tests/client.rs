@@ -75,7 +75,7 @@ impl TestApiServer {
             lease_readers: None,
             oidc: Arc::default(),
             forwarder: Some(forwarder),
-            deleted_volumes: None,
+            review: Some(super::hazards::review),
             diagnostics: None,
             upgrades: None,
             certificates: None,
@@ -325,6 +325,6 @@ fn forecaster() -> crate::Forecaster {
         if requests.iter().any(|request| view.object(&request.target.key()).is_some()) {
             return Err(copepod_api::Status::bad_request("the object exists"));
         }
-        Ok(serde_json::json!({"settled": true}))
+        Ok(copepod_api::forecasts::ForecastReply { settled: true, ..Default::default() })
     })
 }

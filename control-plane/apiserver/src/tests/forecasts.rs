@@ -21,7 +21,10 @@ async fn early_headers_precede_the_simulation_and_fix_its_view() {
     assert_eq!(pending.status(), 200);
     assert_eq!(http.post(MAPS, &map("a")).await.code, 201);
     drop(gate);
-    assert_eq!(TestResponse::of(pending).await.json(), json!({"settled": true}));
+    assert_eq!(
+        TestResponse::of(pending).await.json(),
+        json!({"settled": true, "hidden": 0, "changes": [], "downtime": []})
+    );
 
     // Now that the object exists, the simulation fails.
     let failed = http.post(path, &txn).await;

@@ -1,6 +1,5 @@
-//! `/copepod/v1/plan` and `deleted-volumes`: what a transaction would lead to, and the volumes whose files it would
-//! delete. They change nothing, need the permissions that the transaction needs, and name only objects that the user
-//! may read. Any server answers.
+//! `/copepod/v1/plan`: what a transaction would lead to. It changes nothing, needs the permissions that the transaction
+//! needs, and names only objects that the user may read. Any server answers.
 //!
 //! With `?earlyHeaders=true`, the headers are sent as soon as the request is authorized and its view is fixed. The
 //! client can then make the change while the simulation runs. If the simulation fails, the body is a `Status`.
@@ -8,13 +7,13 @@
 use std::convert::Infallible;
 
 use axum::{body::Body, extract::Request, response::Response};
-use copepod_api::{Key, Status, StatusResult, User, json::set_field};
+use copepod_api::{Key, Status, StatusResult, User};
 use copepod_base::task;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClientTxn, ClientTxnRequests, TxnEndpoint, blocking,
+    ClientTxn, ClientTxnRequests, blocking,
     loss_warnings::LossWarnings,
     request::{access_to, authorize_all, may_read},
 };
@@ -22,22 +21,14 @@ use crate::{
     audit::AuditNotes,
     flow_control::permits::LARGE_WAIT_MAX,
     frontend::ApiFrontend,
-    objects::read,
     requests::{negotiation::Encoding, query::Query, response},
 };
 
 /// The size of the manifests of one plan: a large directory, written out. It may take several transactions to apply.
 const MANIFESTS_BYTES_MAX: usize = 32 << 20;
 
-pub async fn answer(
-    front: &ApiFrontend,
-    request: Request,
-    user: User,
-    endpoint: TxnEndpoint,
-) -> StatusResult<Response> {
-    let is_plan = endpoint == TxnEndpoint::Plan;
-    let forecast = if is_plan { &front.config.plan } else { &front.config.deleted_volumes };
-    let forecast = forecast.clone().ok_or_else(Status::no_such_path)?;
+pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> StatusResult<Response> {
+    let forecast = front.config.plan.clone().ok_or_else(Status::no_such_path)?;
     let (parts, body) = request.into_parts();
     let sends_headers_early = Query::of(&parts.uri)?.flag("earlyHeaders");
     let is_large = super::stated_length(&parts.headers).is_some_and(|length| length > super::BODY_BYTES_MAX);
@@ -52,10 +43,10 @@ pub async fn answer(
     };
 
     let turn = front.forecasts.take(&user).await?;
-    let view = if is_plan { front.store.view() } else { read::view(&*front.store, None).await? };
+    let view = front.store.view();
     let authorizer = front.access.at(&view);
     let notes = AuditNotes::current();
-    let diagnostics = front.config.diagnostics.clone().filter(|_| is_plan);
+    let diagnostics = front.config.diagnostics.clone();
     let prepared = blocking(move || {
         let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
         txn.note_named_objects(&notes, &view);
@@ -90,12 +81,9 @@ pub async fn answer(
         let _is_waiting = is_waiting;
         let mut answer = simulation.await.map_err(Status::internal)??;
         if let Some(warnings) = loss_warnings {
-            let warnings = warnings.collect().await;
-            if !warnings.is_empty() {
-                set_field(&mut answer, ["lossWarnings"], warnings.into());
-            }
+            answer.loss_warnings = warnings.collect().await;
         }
-        Ok::<Value, Status>(answer)
+        Ok::<Value, Status>(json!(answer))
     };
     if !sends_headers_early {
         return Ok(response::value(200, &outcome.await?, Encoding::Json));

@@ -6,6 +6,7 @@ use copepod_access::AccessRequest;
 use copepod_api::{
     Key, Request, Status, StatusResult, Timestamp, User,
     config_copies::{ROLL_ON_CHANGE, label},
+    hazards::HazardId,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
     transactions::{AppliedChange, ApplyResult, StartedRelease},
@@ -66,6 +67,7 @@ pub async fn start(
     authorizer: Authorizer,
     (keys, results): (&[Key], &mut Vec<ApplyResult>),
     foreign: &mut Vec<(usize, ForeignWrite)>,
+    accepted: Vec<HazardId>,
     is_dry_run: bool,
 ) -> StatusResult<Option<StartedRelease>> {
     let jobs = draft.jobs(authorizer.view());
@@ -118,8 +120,9 @@ pub async fn start(
     }
 
     let n_writes = writes.len();
-    let requests: Vec<Request> = writes.into_iter().chain(records).collect();
+    let mut requests: Vec<Request> = writes.into_iter().chain(records).collect();
     if !is_dry_run && !requests.is_empty() {
+        requests[0].options.accepted = accepted;
         write::submit(&*front.store, requests).await.map_err(|refusal| explain(&refusal, n_writes))?;
     }
     Ok(Some(StartedRelease { name: format!("{project}-{number}"), number, title, is_new, warnings }))

@@ -1,7 +1,9 @@
 //! Says who has made a transaction, for the history.
 
+use std::sync::Arc;
+
 use copepod_api::{
-    Request,
+    Request, WriteOptions,
     request::{
         TxnPurpose,
         txn::{TxnAuthor, TxnOrigin},
@@ -10,6 +12,9 @@ use copepod_api::{
 
 /// Writes to these tell how things are, or where a pod runs, and not how things should be.
 const REPORTS: [&str; 2] = ["status", "binding"];
+
+/// The number of accepted hazards that the history lists. The audit log has all, in the URI of the request.
+const ACCEPTED_MAX: usize = 10;
 
 /// The requests of a transaction have one user, but for the reports of several nodes.
 pub fn origin(requests: &[Request]) -> Option<TxnOrigin> {
@@ -27,5 +32,16 @@ pub fn origin(requests: &[Request]) -> Option<TxnOrigin> {
         None if is_system => (TxnAuthor::System, Default::default()),
         None => (TxnAuthor::Client, request.options.field_manager.as_str().into()),
     };
-    Some(TxnOrigin { author, user: user.name.clone(), by })
+    Some(TxnOrigin { author, user: user.name.clone(), by: with_accepted(by, &request.options) })
+}
+
+/// Appends the flags that accepted hazards. An undo has none, because clients parse its text to find what it undid.
+fn with_accepted(by: Arc<str>, options: &WriteOptions) -> Arc<str> {
+    if options.accepted.is_empty() || matches!(options.purpose, Some(TxnPurpose::Undo(_))) {
+        return by;
+    }
+
+    let flags: Vec<String> = options.accepted.iter().take(ACCEPTED_MAX).map(|id| format!("--accept {id}")).collect();
+    let more = if options.accepted.len() > ACCEPTED_MAX { " ..." } else { "" };
+    format!("{by} {}{more}", flags.join(" ")).into()
 }

@@ -10,7 +10,7 @@ use copepod_api::{
     rollouts::next_images::{NextImages, PrefetchState},
 };
 use copepod_controllers::workloads::rollout_hold;
-use copepod_releases::remounts::WorkloadWrites;
+use copepod_forecast::hazards::review;
 
 use super::*;
 
@@ -412,60 +412,6 @@ fn a_service_that_stops_first_runs_while_its_dependency_downloads() {
 }
 
 #[test]
-fn a_mount_that_leaves_the_pvc_with_its_data_is_reported() {
-    let mut cluster = prepared();
-    cluster.release(files::<Deployment>(database("db:1"), "info")).unwrap();
-
-    let remounts = |name: &str, edit: fn(&mut Value)| {
-        let mut workload = database("db:1");
-        workload["metadata"]["labels"] = json!({PROJECT_LABEL: "shop"});
-        edit(&mut workload["spec"]["template"]["spec"]);
-
-        let key = Key::new(DEPLOYMENTS, "default", name);
-        let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), ..WorkloadWrites::default() };
-        writes.remounts(&cluster.view, &key).concat()
-    };
-    let other_claim = |pod: &mut Value| pod["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!("moved");
-
-    assert_eq!(
-        remounts("db", other_claim),
-        "deployment/db mounts the PVC moved at /data, but its data so far is in the PVC data"
-    );
-    assert_eq!(
-        remounts("db", |pod| pod["volumes"][0] = json!({"name": "d", "emptyDir": {}})),
-        "deployment/db no longer mounts the PVC data, which has its data of /data"
-    );
-    assert_eq!(
-        remounts("renamed", other_claim),
-        "deployment/renamed starts with a new volume at /data, but the PVC data has data of that path"
-    );
-    assert_eq!(
-        remounts("renamed", |pod| pod["volumes"][0] = json!({"name": "d", "emptyDir": {}})),
-        "deployment/renamed starts with a new volume at /data, but the PVC data has data of that path"
-    );
-    assert_eq!(remounts("db", |_| ()), "");
-    assert_eq!(remounts("renamed", |_| ()), "");
-    assert_eq!(remounts("db", |pod| pod["containers"][0]["volumeMounts"][0]["mountPath"] = json!("/moved")), "");
-}
-
-#[test]
-fn a_rollback_to_the_previous_pvc_does_not_advise_against_it() {
-    let mut cluster = prepared();
-    cluster.release(files::<Deployment>(database("db:1"), "info")).unwrap();
-
-    let mut workload = database("db:1");
-    workload["metadata"]["labels"] = json!({SERVICE_LABEL: "db"});
-    workload["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = json!("previous");
-
-    let key = Key::new(DEPLOYMENTS, "default", "db");
-    let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), is_rollback: true, ..Default::default() };
-    assert_eq!(
-        writes.remounts(&cluster.view, &key),
-        ["service db returns to the PVC previous at /data; what it wrote since stays in the PVC data"]
-    );
-}
-
-#[test]
 fn the_apply_after_a_failed_release_is_compared_with_the_pod_that_still_runs() {
     let version = |image: &str, claim: &str| {
         let mut workload = database(image);
@@ -478,13 +424,15 @@ fn the_apply_after_a_failed_release_is_compared_with_the_pod_that_still_runs() {
     cluster.release(files::<Deployment>(version("db:typo", "moved"), "info")).unwrap();
     cluster.downloads_are(&not_found());
 
-    let key = Key::new(DEPLOYMENTS, "default", "db");
-    let remounts = |workload: Value| {
-        let writes = WorkloadWrites { applied: [(key.clone(), workload)].into(), ..WorkloadWrites::default() };
-        writes.remounts(&cluster.view, &key).concat()
+    let hazards = |claim: &str| {
+        let user = copepod_api::User::system("admin");
+        let patch = copepod_api::Request::merge::<Deployment>(&user, "default", "db", version("db:2", claim));
+        let found = review(&cluster.view, &[patch], cluster.view.at(), &|_| true);
+        found.iter().map(|hazard| hazard.id.to_string()).collect::<Vec<_>>().join(" ")
     };
-    assert!(remounts(version("db:2", "moved")).ends_with("is in the PVC data"));
-    assert_eq!(remounts(version("db:2", "data")), "");
+    assert_eq!(hazards("third"), "detaches-data:default/data");
+    assert_eq!(hazards("data"), "");
+    assert_eq!(hazards("moved"), "", "the failed release has accepted that");
 }
 
 #[test]

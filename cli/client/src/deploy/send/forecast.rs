@@ -2,18 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::Kind;
+use copepod_api::{
+    Kind, StatusResult,
+    forecasts::{ForecastChangeKind, ForecastEntry, ForecastReply},
+    transactions::ObjectPlace,
+};
 use http::Method;
 use serde_json::Value;
 
 use crate::{
-    cluster::targets::label_of,
-    connection::{Client, ObjectResult, ResponseReader},
-    error::CliResult,
-    output::{counted, field_lines, list, text, with_progress},
+    cluster::targets::label_at,
+    connection::{Client, ResponseReader},
+    error::{CliResult, ErrorContext},
+    output::{counted, field_lines, with_progress},
 };
 
 const PROGRESS: &str = "the server is simulating the change";
+
+/// A forecast, or the server's refusal.
+pub type ForecastResult = CliResult<StatusResult<ForecastReply>>;
 
 /// A forecast that the server is computing. Its starting state is fixed, so the change itself can be made meanwhile.
 pub struct PendingForecast(ResponseReader);
@@ -26,66 +33,67 @@ impl PendingForecast {
     }
 
     /// Returns `None` if the simulation fails.
-    pub async fn finish(mut self) -> Option<Value> {
+    pub async fn finish(mut self) -> Option<ForecastReply> {
         let body = with_progress(|| PROGRESS.to_owned(), self.0.line()).await?;
-        serde_json::from_slice::<Value>(&body).ok().filter(|forecast| forecast["kind"] != "Status")
+        let answer = serde_json::from_slice::<Value>(&body).ok().filter(|answer| answer["kind"] != "Status")?;
+        serde_json::from_value(answer).ok()
     }
 }
 
 /// Asks the server what a transaction would lead to.
-pub async fn ask(client: &Client, txn: String) -> CliResult<ObjectResult> {
+pub async fn ask(client: &Client, txn: String) -> ForecastResult {
     let asked = client.send(Method::POST, "/copepod/v1/plan", "application/json", txn.into());
-    with_progress(|| PROGRESS.to_owned(), asked).await
+    match with_progress(|| PROGRESS.to_owned(), asked).await? {
+        Ok(answer) => serde_json::from_value(answer).map(Ok).context("failed to read the server's forecast"),
+        Err(status) => Ok(Err(status)),
+    }
 }
 
 /// Pods are counted where the forecast knows what becomes of them.
-fn is_counted(change: &Value) -> bool {
-    change["plural"] == "pods"
-        && change["change"] != "changed"
-        && change.get("node").is_some()
-        && change["pruned"] != true
+fn is_counted(entry: &ForecastEntry) -> bool {
+    entry.place.plural == "pods"
+        && entry.change != ForecastChangeKind::Changed
+        && entry.outcome.is_none()
+        && !entry.pruned
 }
 
 /// Formats a forecast for people; `kinds` are those that are not built in.
-pub fn lines(forecast: &Value, kinds: &[&'static Kind]) -> Vec<String> {
-    let named = list(&forecast["changes"]).iter().filter(|change| !is_counted(change));
-    let line = |change: &Value| {
-        let what = change["outcome"].as_str().unwrap_or(text(&change["change"]));
-        [format!("{} would be {what}", label_of(change, kinds))].into_iter().chain(field_lines(&change["fields"]))
+pub fn lines(forecast: &ForecastReply, kinds: &[&'static Kind]) -> Vec<String> {
+    let named = forecast.changes.iter().filter(|entry| !is_counted(entry));
+    let line = |entry: &ForecastEntry| {
+        let what = entry.outcome.clone().unwrap_or_else(|| entry.change.to_string());
+        [format!("{} would be {what}", label_at(&entry.place, kinds))].into_iter().chain(field_lines(&entry.fields))
     };
     named.flat_map(line).chain(pod_lines(forecast)).collect()
 }
 
-pub fn pod_lines(forecast: &Value) -> Vec<String> {
+pub fn pod_lines(forecast: &ForecastReply) -> Vec<String> {
     let (mut starts, mut ends, mut waits) = (BTreeMap::new(), 0, BTreeMap::new());
-    for change in list(&forecast["changes"]).iter().filter(|change| is_counted(change)) {
-        match change["waits"].as_str() {
-            _ if change["change"] == "deleted" => ends += 1,
+    for pod in forecast.changes.iter().filter(|entry| is_counted(entry)) {
+        match &pod.waits {
+            _ if pod.change == ForecastChangeKind::Deleted => ends += 1,
             Some(why) => *waits.entry(why).or_insert(0) += 1,
-            None => *starts.entry(change["node"].as_str().unwrap_or("a node")).or_insert(0) += 1,
+            None => *starts.entry(pod.node.as_deref().unwrap_or("a node")).or_insert(0) += 1,
         }
     }
     let mut lines: Vec<String> =
         starts.iter().map(|(node, n)| format!("{} would start on {node}", counted(*n, "pod"))).collect();
     lines.extend((ends > 0).then(|| format!("{} would end", counted(ends, "pod"))));
     lines.extend(waits.iter().map(|(why, n)| format!("{} would wait: {why}", counted(*n, "pod"))));
-    lines.extend(downtime_lines(&forecast["downtime"]));
-    if let Some(n_hidden) = forecast["hidden"].as_u64().filter(|n_hidden| *n_hidden > 0) {
-        lines.push(format!("objects that you may not read would change too: {n_hidden}"));
+    lines.extend(downtime_lines(&forecast.downtime));
+    if forecast.hidden > 0 {
+        lines.push(format!("objects that you may not read would change too: {}", forecast.hidden));
     }
-    if forecast["settled"] == false {
+    if !forecast.settled {
         lines.push("and more: the simulation reached its limit before the cluster was stable".to_owned());
     }
     lines
 }
 
 /// Returns a line for each workload that would have no ready pod for a while, in the form of a drain's plan.
-pub fn downtime_lines(workloads: &Value) -> impl Iterator<Item = String> {
-    list(workloads).iter().map(|workload| {
-        let kind = text(&workload["plural"]).trim_end_matches('s');
-        let namespace = text(&workload["namespace"]);
-        let name = text(&workload["name"]);
-        format!("{kind} {namespace}/{name} is down while its pods are replaced")
+pub fn downtime_lines(workloads: &[ObjectPlace]) -> impl Iterator<Item = String> {
+    workloads.iter().map(|ObjectPlace { plural, namespace, name, .. }| {
+        format!("{} {namespace}/{name} is down while its pods are replaced", plural.trim_end_matches('s'))
     })
 }
 
@@ -114,7 +122,7 @@ mod tests {
             "1 pod would wait: no room",
             "statefulset shop/db is down while its pods are replaced",
         ];
-        assert_eq!(lines(&forecast, &[]), told);
-        assert!(lines(&json!({"settled": true, "changes": []}), &[]).is_empty());
+        assert_eq!(lines(&serde_json::from_value(forecast).unwrap(), &[]), told);
+        assert!(lines(&ForecastReply { settled: true, ..ForecastReply::default() }, &[]).is_empty());
     }
 }

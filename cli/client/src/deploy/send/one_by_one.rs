@@ -121,7 +121,7 @@ async fn forecast_all(
 }
 
 /// Asks for a forecast in the words that every version of Copepod knows.
-pub async fn forecast(client: &Client, manifests: &[&ObjectManifest], force: bool) -> CliResult<ObjectResult> {
+pub async fn forecast(client: &Client, manifests: &[&ObjectManifest], force: bool) -> super::ForecastResult {
     let objects = manifests.iter().map(|manifest| manifest.to_apply()).collect();
     super::forecast::ask(client, encode(&ApplyRequest { objects, force, ..ApplyRequest::default() })?).await
 }

@@ -121,7 +121,10 @@ impl DrainScope {
     /// Has the server play the drain on a fork.
     pub async fn forecast(&self, client: &Client, request: &DrainRequest) -> CliResult<Value> {
         let txn = json!({"manager": MANAGER, "objects": self.simulated_objects(request)});
-        forecast::ask(client, txn.to_string()).await?.map_err(|status| refused_by_endpoint(&status))
+        forecast::ask(client, txn.to_string())
+            .await?
+            .map(|reply| json!(reply))
+            .map_err(|status| refused_by_endpoint(&status))
     }
 
     /// Prints what else depends on the machines. Whoever may drain need not be allowed to read all of that.

@@ -6,20 +6,18 @@ use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
     Kind,
-    json::{list_at, set_field, text_at},
+    forecasts::{ForecastChangeKind, ForecastReply},
+    json::{set_field, text_at},
 };
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 use tokio::time::{error::Elapsed, timeout};
 
 use crate::{
-    cluster::{
-        node_loss,
-        targets::{self, label},
-    },
+    cluster::targets::{self, label},
     connection::Client,
     deploy::send::{MANAGER, forecast::PendingForecast},
-    output::counted,
+    output::{counted, plain},
 };
 
 /// How long the command waits for its warnings. This is longer than the server's limit for rehearsing node failures.
@@ -71,7 +69,11 @@ impl Resize<'_> {
         if let Ok(Some(forecast)) = forecast {
             // Pods that have no room today have none after a failure either.
             let missing_room = self.missing_room(&forecast);
-            warnings.extend(if missing_room.is_empty() { node_loss::warnings(&forecast) } else { missing_room });
+            warnings.extend(if missing_room.is_empty() {
+                forecast.loss_warnings.iter().map(|it| plain(it)).collect()
+            } else {
+                missing_room
+            });
         }
         if let Ok(Some(autoscalers)) = autoscalers {
             warnings.extend(autoscalers.iter().filter_map(|autoscaler| self.reverting_autoscaler(autoscaler)));
@@ -83,7 +85,7 @@ impl Resize<'_> {
     async fn finish_forecast(
         &self,
         started: Result<Option<PendingForecast>, Elapsed>,
-    ) -> Result<Option<Value>, Elapsed> {
+    ) -> Result<Option<ForecastReply>, Elapsed> {
         let Some(pending) = started? else { return Ok(None) };
         timeout(self.forecast_timeout(), pending.finish()).await
     }
@@ -96,17 +98,18 @@ impl Resize<'_> {
         client.api::<HorizontalPodAutoscaler>(self.namespace).all().await.ok()
     }
 
-    fn missing_room(&self, forecast: &Value) -> Vec<String> {
+    fn missing_room(&self, forecast: &ForecastReply) -> Vec<String> {
         // An unfinished forecast has pods that only wait for their turn.
-        if forecast["settled"] != true {
+        if !forecast.settled {
             return Vec::new();
         }
 
-        let changes = list_at(forecast, "changes").iter();
-        let new_pods: Vec<&Value> = changes.filter(|it| it["plural"] == "pods" && it["change"] == "created").collect();
+        let changes = forecast.changes.iter();
+        let new_pods: Vec<_> =
+            changes.filter(|it| it.place.plural == "pods" && it.change == ForecastChangeKind::Created).collect();
 
         let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
-        for reason in new_pods.iter().filter_map(|pod| pod["waits"].as_str()) {
+        for reason in new_pods.iter().filter_map(|pod| pod.waits.as_deref()) {
             *pending.entry(reason).or_default() += 1;
         }
 
@@ -116,7 +119,7 @@ impl Resize<'_> {
         }
 
         // Only a Deployment creates all its pods at once, and the user may not be allowed to see them.
-        let shows_all_pods = &*self.kind.plural == "deployments" && (forecast["hidden"] == 0 || !new_pods.is_empty());
+        let shows_all_pods = &*self.kind.plural == "deployments" && (forecast.hidden == 0 || !new_pods.is_empty());
         if shows_all_pods && self.from + (new_pods.len() as u64) < self.to {
             warnings.push(format!(
                 "not all new pods can be created, for example because a ResourceQuota has no room; \
@@ -166,17 +169,18 @@ mod tests {
     fn pods_without_room_are_counted() {
         let placed = json!({"plural": "pods", "change": "created", "node": "n1"});
         let pending = json!({"plural": "pods", "change": "created", "waits": "Insufficient cpu"});
-        let mut forecast = json!({"settled": true, "hidden": 0, "changes": [placed, pending, pending]});
+        let forecast = json!({"settled": true, "hidden": 0, "changes": [placed, pending, pending]});
+        let mut forecast: ForecastReply = serde_json::from_value(forecast).unwrap();
         assert_eq!(resize("deployment", 1, 4).missing_room(&forecast), ["2 pods will be Pending: Insufficient cpu"]);
 
-        forecast["settled"] = json!(false);
+        forecast.settled = false;
         assert!(resize("deployment", 1, 4).missing_room(&forecast).is_empty());
     }
 
     #[test]
     fn refused_pods_are_reported_unless_they_may_be_hidden_or_come_later() {
         for (kind, hidden, warns) in [("deployment", 0, true), ("deployment", 3, false), ("statefulset", 0, false)] {
-            let forecast = json!({"settled": true, "hidden": hidden, "changes": []});
+            let forecast = ForecastReply { settled: true, hidden, ..ForecastReply::default() };
 
             assert_eq!(resize(kind, 1, 4).missing_room(&forecast).concat().contains("ResourceQuota"), warns);
         }

@@ -52,8 +52,5 @@ fn a_service_starts_with_the_volume_of_its_image_and_stops_only_for_an_image_tha
 
     write("two", "'other:/data'");
     let plan = text(&cluster.try_run(&["plan", "-f", &file]));
-    assert!(
-        plan.contains(&format!("mounts the PVC shop-other at /data, but its data so far is in the PVC {claim}")),
-        "{plan}"
-    );
+    assert!(plan.contains(&format!("with an empty volume at /data; its data is in the PVC {claim}")), "{plan}");
 }

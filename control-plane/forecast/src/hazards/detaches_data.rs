@@ -1,0 +1,300 @@
+//! `detaches-data`: a workload would run without the PVC that has its data.
+//!
+//! A Compose file does not show that. Its PVCs are named after projects, services and paths, so moving a folder or
+//! renaming a service selects another one. This rule compares workloads instead of files, so it covers every such
+//! cause, and manifests too.
+
+use std::collections::BTreeSet;
+
+use copepod_api::{
+    Key, Object, Resource,
+    compose::{PROJECT_LABEL, SERVICE_LABEL, WRITTEN_AT_ANNOTATION, pod_template},
+    config_copies,
+    hazards::{Hazard, HazardKind},
+    images::containers,
+    json::{find_text, list_at, text_at},
+    request::TxnPurpose,
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
+};
+use copepod_releases::replacements::running_sets;
+use serde_json::Value;
+
+use super::Review;
+
+/// The workloads that continue. A Job does not, and every release may bring a new one.
+const WORKLOADS: [Resource; 4] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS];
+
+/// A container's mount of a PVC.
+#[derive(Clone, Copy, PartialEq)]
+struct ClaimMount<'a> {
+    path: &'a str,
+    claim: &'a str,
+    is_writable: bool,
+}
+
+/// A workload that the requests create or change.
+struct WorkloadWrite<'a> {
+    review: &'a Review<'a>,
+    /// As it is after the requests.
+    workload: &'a Object,
+    /// The objects of all requests, if they apply the files of a project.
+    applied: Option<&'a BTreeSet<Key>>,
+}
+
+pub fn find(review: &Review) -> Vec<Hazard> {
+    let mut all_keys = None;
+    let mut hazards = Vec::new();
+    for request in review.requests.iter().filter(|request| WORKLOADS.contains(&request.target.resource)) {
+        let key = request.target.key();
+        let Some(workload) = review.after.object(&key).filter(|it| !it.meta.is_terminating()) else { continue };
+
+        // A rollback or an undo returns to earlier data on purpose.
+        let purpose = &request.options.purpose;
+        if matches!(purpose, Some(TxnPurpose::Rollback(_) | TxnPurpose::Undo(_)))
+            || review.before.count_in(&PERSISTENT_VOLUME_CLAIMS, Some(key.namespace())) == 0
+            || review.before.object(&key).is_some_and(|old| has_same_mounts(old, workload))
+        {
+            continue;
+        }
+
+        let keys = &*all_keys.get_or_insert_with(|| review.requests.iter().map(|it| it.target.key()).collect());
+        let applied = matches!(purpose, Some(TxnPurpose::Apply(_))).then_some(keys);
+        hazards.extend(WorkloadWrite { review, workload, applied }.hazards());
+    }
+    hazards
+}
+
+impl<'a> WorkloadWrite<'a> {
+    fn hazards(&self) -> Vec<Hazard> {
+        let mounts = claim_mounts(self.workload.value());
+        let has_data = |claim: &str| self.review.before.bound_volume(self.namespace(), claim).is_some();
+        let is_left = |old: &&ClaimMount| old.is_writable && !old.is_among(&mounts) && has_data(old.claim);
+        let (own, others) = self.previous_mounts();
+
+        let mut hazards = Vec::new();
+        for old in own.iter().filter(is_left) {
+            match mounts.iter().find(|new| new.path == old.path && !new.is_among(&own)) {
+                Some(new) if has_data(new.claim) => hazards.push(self.hazard(old, &format!("the PVC {}", new.claim))),
+                Some(_) => hazards.push(self.hazard(old, "an empty volume")),
+                None if !self.is_still_written(old.claim) => hazards.push(self.hazard(old, "no PVC")),
+                None => (),
+            }
+        }
+        for old in others.iter().filter(is_left) {
+            let is_empty = match mounts.iter().find(|new| new.path == old.path) {
+                Some(new) => !has_data(new.claim),
+                None => has_mount_at(self.workload.value(), old.path),
+            };
+            if is_empty && !self.is_still_written(old.claim) {
+                hazards.push(self.hazard(old, "an empty volume"));
+            }
+        }
+        hazards
+    }
+
+    fn hazard(&self, old: &ClaimMount, replacement: &str) -> Hazard {
+        let ClaimMount { path, claim, .. } = *old;
+        let key = &self.workload.key;
+        let (workload, fix) = match self.workload.meta.labels.get(SERVICE_LABEL) {
+            Some(service) => (
+                format!("the service {service}"),
+                format!(
+                    "to keep using that data, restore the previous name; or list `{claim}:{path}` in the service's \
+                     `volumes`, and add `{claim}: {{external: true}}` to the top-level `volumes`"
+                ),
+            ),
+            None => (
+                config_copies::label(&key.resource, key.name()),
+                format!("to keep using that data, mount the PVC {claim} at {path}"),
+            ),
+        };
+
+        let effect = format!("start {workload} with {replacement} at {path}; its data is in the PVC {claim}");
+        let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), claim);
+        let hidden_effect = "start a workload without its data, which is in a PVC that you may not read";
+        self.review.hazard_to(&claim, HazardKind::DetachesData, effect, Some(fix), hidden_effect)
+    }
+
+    /// Returns the mounts that the workload has had so far. A new workload may be another one with a new name, so the
+    /// second list has the mounts of all that are deleted or left behind.
+    fn previous_mounts(&self) -> (Vec<ClaimMount<'a>>, Vec<ClaimMount<'a>>) {
+        let Review { before, after, .. } = *self.review;
+        let (mut own, mut others) = (Vec::new(), Vec::new());
+        if let Some(stored) = before.object(&self.workload.key) {
+            own.extend(running_sets(before, stored).flat_map(claim_mounts));
+            return (if own.is_empty() { claim_mounts(stored.value()) } else { own }, others);
+        }
+
+        for resource in &WORKLOADS {
+            for other in before.objects(resource, Some(self.namespace())) {
+                let is_deleted = !other.meta.is_terminating()
+                    && after.object(&other.key).is_none_or(|other| other.meta.is_terminating());
+                if other.meta.controller().is_none() && (is_deleted || self.is_left_behind(other)) {
+                    let found = if self.shares_label(other, SERVICE_LABEL) { &mut own } else { &mut others };
+                    found.extend(claim_mounts(other.value()));
+                }
+            }
+        }
+
+        // The PVCs of a Compose project outlive its workloads, and the project itself may return with another name.
+        let mounts = claim_mounts(self.workload.value());
+        let mounted = mounts.iter().map(|mount| Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), mount.claim));
+        let volumes: Vec<&str> = mounted.filter_map(|key| compose_volume(after.object(&key)?)).collect();
+        for claim in before.objects(&PERSISTENT_VOLUME_CLAIMS, Some(self.namespace())) {
+            let is_related = self.shares_label(claim, PROJECT_LABEL)
+                || compose_volume(claim).is_some_and(|it| volumes.contains(&it));
+            if is_related && !claim.meta.is_terminating() {
+                let paths = claim.meta.annotations.get(WRITTEN_AT_ANNOTATION).unwrap_or_default().split_terminator(',');
+                let paths = paths.map(|path| path.trim_end_matches('/'));
+                others.extend(paths.map(|path| ClaimMount { path, claim: claim.key.name(), is_writable: true }));
+            }
+        }
+        (own, others)
+    }
+
+    /// Returns whether any workload that is meant to stay writes to a PVC after the requests.
+    fn is_still_written(&self, claim: &str) -> bool {
+        WORKLOADS.iter().chain(&[JOBS]).any(|resource| {
+            let workloads = self.review.after.objects(resource, Some(self.namespace()));
+            let staying = workloads.filter(|it| !it.meta.is_terminating() && !self.is_left_behind(it));
+            staying.flat_map(|it| claim_mounts(it.value())).any(|mount| mount.claim == claim && mount.is_writable)
+        })
+    }
+
+    /// Returns whether a workload belongs to the applied Compose project, but is missing from its files.
+    fn is_left_behind(&self, other: &Object) -> bool {
+        self.shares_label(other, PROJECT_LABEL) && self.applied.is_some_and(|applied| !applied.contains(&other.key))
+    }
+
+    fn shares_label(&self, other: &Object, name: &str) -> bool {
+        self.workload.meta.labels.get(name).is_some_and(|value| other.meta.labels.get(name) == Some(value))
+    }
+
+    fn namespace(&self) -> &'a str {
+        self.workload.key.namespace()
+    }
+}
+
+impl ClaimMount<'_> {
+    fn is_among(&self, mounts: &[ClaimMount]) -> bool {
+        mounts.iter().any(|other| other.path == self.path && other.claim == self.claim)
+    }
+}
+
+fn has_same_mounts(old: &Object, new: &Object) -> bool {
+    old.revision == new.revision || claim_mounts(old.value()) == claim_mounts(new.value())
+}
+
+/// Returns what identifies a PVC within its Compose project: its name without the project's prefix.
+fn compose_volume(claim: &Object) -> Option<&str> {
+    claim.key.name().strip_prefix(claim.meta.labels.get(PROJECT_LABEL)?)?.strip_prefix('-')
+}
+
+fn has_mount_at(workload: &Value, path: &str) -> bool {
+    let mut mounts = containers(workload).flat_map(|container| list_at(container, "volumeMounts"));
+    mounts.any(|mount| text_at(mount, "mountPath").trim_end_matches('/') == path)
+}
+
+fn claim_mounts(workload: &Value) -> Vec<ClaimMount<'_>> {
+    let volumes = list_at(pod_template(workload), "spec.volumes");
+
+    let mut mounts = Vec::new();
+    for mount in containers(workload).flat_map(|container| list_at(container, "volumeMounts")) {
+        let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]);
+        if let Some(source) = volume.map(|volume| &volume["persistentVolumeClaim"])
+            && let Some(claim) = find_text(source, "claimName")
+        {
+            let path = text_at(mount, "mountPath").trim_end_matches('/');
+            mounts.push(ClaimMount {
+                path,
+                claim,
+                is_writable: mount["readOnly"] != true && source["readOnly"] != true,
+            });
+        }
+    }
+    mounts
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        Patch, Request, RequestAction, Timestamp, TypedResource,
+        k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolumeClaim},
+    };
+    use serde_json::json;
+
+    use super::*;
+    use crate::hazards::{
+        deletes_data::tests::{after, delete, ids, request, shop, with_purpose},
+        review,
+    };
+
+    fn apply<T: TypedResource>(object: Value) -> Request {
+        let name = format!("shop/{}", text_at(&object, "metadata.name"));
+        let request = request::<T>(&name, RequestAction::Patch { patch: Patch::Apply(object) });
+        with_purpose(request, TxnPurpose::Apply("".into()))
+    }
+
+    /// Returns the requests for a Compose service with one volume, from `PROJECT SERVICE VOLUME PATH`.
+    fn service(text: &str) -> Vec<Request> {
+        let [project, name, volume, path] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
+        let labels = json!({PROJECT_LABEL: project, SERVICE_LABEL: name});
+        let claim_name = format!("{project}-{volume}");
+
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"name": claim_name, "labels": {PROJECT_LABEL: project}, "annotations": {WRITTEN_AT_ANNOTATION: path}},
+            "spec": {"storageClassName": "local", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+        });
+        let pod = json!({
+            "containers": [{"name": "c", "image": "i", "volumeMounts": [{"name": "d", "mountPath": path}]}],
+            "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": claim_name}}],
+        });
+        let workload = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name, "labels": labels},
+            "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}},
+        });
+        vec![apply::<PersistentVolumeClaim>(claim), apply::<Deployment>(workload)]
+    }
+
+    #[test]
+    fn a_service_does_not_start_empty_while_its_data_is_elsewhere() {
+        let running = after(&shop("Retain"), &service("app pg data /data"));
+        let deleted = after(&running, &[delete::<Deployment>("shop/pg")]);
+
+        for (view, services, is_refused) in [
+            (&running, "app pg renamed /data", true),
+            (&running, "app renamed other /data", true),
+            (&deleted, "app pg renamed /data", true),
+            (&deleted, "renamed pg data /data", true),
+            (&running, "app pg data /data", false),
+            (&running, "app pg data /moved", false),
+            (&running, "app renamed data /data", false),
+            (&running, "app pg data /data, app cache other /data", false),
+            (&running, "second cache data /data", false),
+            (&deleted, "app pg data /data", false),
+            (&deleted, "second cache other /data", false),
+            (&deleted, "second cache data /elsewhere", false),
+        ] {
+            let requests: Vec<Request> = services.split(", ").flat_map(service).collect();
+            let expected = Vec::from_iter(is_refused.then_some("detaches-data:shop/app-data"));
+            assert_eq!(ids(view, &requests), expected, "{services}");
+        }
+    }
+
+    #[test]
+    fn neither_an_accepted_rename_nor_its_rollback_is_a_hazard() {
+        let running = after(&shop("Retain"), &service("app pg data /data"));
+        let rename = service("app pg renamed /data");
+        assert_eq!(
+            review(&running, &rename, Timestamp::UNIX_EPOCH, &|_| true)[0].effect,
+            "start the service pg with an empty volume at /data; its data is in the PVC app-data"
+        );
+
+        let renamed = after(&running, &rename);
+        let mut previous = service("app pg data /data");
+        assert_eq!(ids(&renamed, &rename), [""; 0]);
+        assert_eq!(ids(&renamed, &previous), ["detaches-data:shop/app-renamed"]);
+
+        previous.iter_mut().for_each(|request| request.options.purpose = Some(TxnPurpose::Rollback("app".into())));
+        assert_eq!(ids(&renamed, &previous), [""; 0]);
+    }
+}
