@@ -147,7 +147,8 @@ pub struct DrainedWorkload {
 pub struct WorkloadMove {
     pub workload: DrainedWorkload,
     pub method: MoveMethod,
-    /// It is sent only for `Gate::ImpliedCapabilities`.
+    /// Whether its strategy and volumes allow a surge, which may still fail for lack of room. It is sent only for
+    /// `Gate::ImpliedCapabilities`: `drain --surge` of 0.5.0 fails if such a workload would stop first.
     pub can_surge: bool,
     /// Why a less harmful method is not possible.
     pub reason: String,

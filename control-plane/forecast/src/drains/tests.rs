@@ -99,6 +99,11 @@ fn each_workload_moves_as_its_strategy_and_volumes_allow() {
         assert!(told.iter().zip(expected).all(|(line, start)| line.starts_with(start)), "{told:#?}");
     }
     assert_eq!(statuses["n1"].state, DrainState::Drained);
+
+    for (name, can_surge) in [("beat", false), ("files", false), ("site", true), ("team", true)] {
+        let entry = plan.drains["n1"].workloads.iter().find(|entry| entry.workload.name == name).unwrap();
+        assert_eq!(entry.can_surge, can_surge, "{name}");
+    }
 }
 
 #[test]

@@ -188,6 +188,7 @@ impl<'v> ActiveMove<'v> {
             match limit {
                 Ok(limit) => self.surge_limit = self.surge_limit.min(limit),
                 Err(why) => {
+                    self.entry.can_surge = false;
                     self.fall_back(MoveMethod::StopFirst, why, now);
                     return;
                 }
