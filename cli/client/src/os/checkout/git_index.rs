@@ -55,7 +55,7 @@ impl GitIndex {
         let directory = git_directory(top)?;
         let options = decode::Options { thread_limit: Some(1), ..decode::Options::default() };
         let file = gix_index::File::at_or_default(directory.join("index"), object_format(&directory)?, false, options)
-            .map_err(|error| io::Error::other(error.to_string()))?;
+            .map_err(|error| io::Error::other(format!("{error:#}")))?;
 
         let mut entries = BTreeMap::new();
         for entry in file.entries() {
