@@ -661,7 +661,7 @@ mod tests {
                 .unwrap();
             decided.push(code(waiting));
         }
-        tokio::spawn(Decider::new(one.clone()).run(queue));
+        tokio::spawn(Decider::new(one.clone(), None).run(queue));
         assert_eq!(futures::future::join_all(decided).await, [200, 200, 200, 409, 409, 200, 200]);
         one.shutdown().await;
     }
@@ -685,7 +685,7 @@ mod tests {
         let one = start(&local, 1, dir.path(), Vec::new());
         one.role().wait_for(|role| role.leading).await.unwrap();
         let (store, queue) = mpsc::channel(8);
-        tokio::spawn(Decider::new(one.clone()).run(queue));
+        tokio::spawn(Decider::new(one.clone(), None).run(queue));
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
         assert_eq!(code(create::<Namespace>(&store, "", namespace).await).await, 200);
         assert_eq!(code(config_map(&store, "a").await).await, 200);
