@@ -91,7 +91,8 @@ const CASES: &[HazardCase] = &[
     },
     HazardCase {
         namespace: "stranded",
-        prepare: |_| (),
+        // The volume of the previous case is still there. A stopped node cannot register again.
+        prepare: |scene| drop(scene.cluster.ok(&["lab", "stop", "n2"])),
         command: "delete node n2 --ignore-not-found",
         ids: &["strands-data:drained/shop-data"],
         guarded: "node/n2",
@@ -150,7 +151,12 @@ struct HazardScene<'a> {
 impl HazardScene<'_> {
     /// Runs a command as a script does. Returns whether it has succeeded, and its output.
     fn try_run(&self, command: &str) -> (bool, String) {
-        let words: Vec<&str> = ["-n", self.namespace].into_iter().chain(command.split_whitespace()).collect();
+        let mut words: Vec<&str> = command.split_whitespace().collect();
+        // These commands act on a node or on a namespace itself.
+        if !["delete", "drain", "cordon", "uncordon"].contains(&words[0]) {
+            words.extend(["-n", self.namespace]);
+        }
+
         let output = self.cluster.command(&words).current_dir(&self.directory).stdin(Stdio::null()).output();
         let output = output.expect("the binary runs");
         (output.status.success(), text(&output))
