@@ -32,7 +32,6 @@ const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
     sites::opened,
 
     // Nodes.
-    nodes::of_drains,
     nodes::of_deletions,
 ];
 

@@ -1,13 +1,13 @@
-//! `downtime` and `strands-data`: a write starts the drain of a node, or deletes a node.
+//! `downtime` and `strands-data`: a write deletes a node.
 //!
-//! A drain does no more harm than its request announces, so the rule reads that request and simulates nothing. A cordon
-//! has no such request. What only a simulation shows, such as a preemption, is in the forecast (`drains::hazards`).
+//! The start of a drain is not reviewed. Its hazards are in its forecast (`drains::hazards`), and its request announces
+//! what the user has accepted, which the drain never exceeds.
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, NodeReadiness, Object,
-    drain::{DrainRequest, DrainedWorkload, MoveMethod, REQUEST_ANNOTATION},
+    drain::DrainedWorkload,
     hazards::{Hazard, HazardKind},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec},
     persistent_volumes,
@@ -18,28 +18,15 @@ use copepod_store::View;
 
 use super::Review;
 
-pub fn of_drains(review: &Review) -> Vec<Hazard> {
-    let mut nodes = BTreeSet::new();
-    let mut stopped = BTreeSet::new();
-    for (before, after) in written_nodes(review) {
-        let request = after.and_then(|node| node.meta.annotations.get(REQUEST_ANNOTATION));
-        let request = request.filter(|text| Some(*text) != before.meta.annotations.get(REQUEST_ANNOTATION));
-        let Some(request) = request.and_then(|text| serde_json::from_str::<DrainRequest>(text).ok()) else { continue };
-
-        nodes.insert(before.key.name());
-        let methods = request.announced.into_iter().flatten();
-        stopped.extend(methods.filter(|(_, method)| *method == MoveMethod::Stop).map(|(id, _)| id));
+pub fn of_deletions(review: &Review) -> Vec<Hazard> {
+    if !review.requests.iter().any(|request| request.target.resource == NODES) {
+        return Vec::new();
     }
 
-    let down = served_only_by(review.before, &nodes).into_iter().filter(|workload| stopped.contains(&workload.id()));
-    down.filter_map(|workload| workload.drain_hazard("may fit on no other node")).collect()
-}
-
-pub fn of_deletions(review: &Review) -> Vec<Hazard> {
-    let deleted = written_nodes(review).filter(|(before, after)| {
-        after.is_none_or(|after| after.meta.is_terminating() && !before.meta.is_terminating())
-    });
-    let deleted: Vec<&Object> = deleted.map(|(before, _)| before).collect();
+    let is_deleted = |node: &&Object| {
+        review.after.object(&node.key).is_none_or(|after| after.meta.is_terminating() && !node.meta.is_terminating())
+    };
+    let deleted: Vec<&Object> = review.before.objects(&NODES, None).map(|node| &**node).filter(is_deleted).collect();
 
     // The pods of a node that is gone are already down.
     let running = deleted.iter().filter(|node| node.node_facts().health == NodeReadiness::Ready);
@@ -60,13 +47,6 @@ pub fn of_deletions(review: &Review) -> Vec<Hazard> {
         hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
     }
     hazards
-}
-
-/// Returns the existing nodes that the requests write, before and after them.
-fn written_nodes<'a>(review: &'a Review) -> impl Iterator<Item = (&'a Object, Option<&'a Object>)> {
-    let is_concerned = review.requests.iter().any(|request| request.target.resource == NODES);
-    let nodes = is_concerned.then(|| review.before.objects(&NODES, None)).into_iter().flatten();
-    nodes.map(|node| (&**node, review.after.object(&node.key).map(|after| &**after)))
 }
 
 /// Returns the workloads that have ready pods on these nodes, and on no others.
@@ -122,8 +102,7 @@ fn is_stored_on(spec: &PersistentVolumeSpec, node: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use copepod_api::{Request, User, k8s_openapi::api::core::v1::Node};
-    use serde_json::json;
+    use copepod_api::{Request, User, drain::DrainRequest, k8s_openapi::api::core::v1::Node};
 
     use super::*;
     use crate::{
@@ -153,20 +132,14 @@ mod tests {
     }
 
     #[test]
-    fn the_forecast_and_the_start_of_a_drain_have_the_same_hazards() {
+    fn the_forecast_of_a_drain_has_its_hazards_and_its_start_is_not_refused() {
         let cluster = Cluster::of(SHOP, 1);
 
         for (nodes, expected) in [("n1", &["downtime:db/db"][..]), ("n2", &[])] {
             let plan = cluster.plan(nodes, &DrainRequest::default());
             assert_eq!(ids(plan.drain_hazards(&cluster.view, &|_| true)), expected, "{nodes}");
-            assert_eq!(reviewed(&cluster, &drain_requests(nodes, &announced(&plan))), expected, "{nodes}");
+            assert!(reviewed(&cluster, &drain_requests(nodes, &announced(&plan))).is_empty(), "{nodes}");
         }
-    }
-
-    #[test]
-    fn a_cordon_has_no_hazard() {
-        let cordon = Request::merge::<Node>(&User::system("admin"), "", "n1", json!({"spec": {"unschedulable": true}}));
-        assert!(reviewed(&Cluster::of(SHOP, 1), &[cordon]).is_empty());
     }
 
     #[test]

@@ -231,19 +231,24 @@ impl DrainForecast {
         Ok(())
     }
 
-    /// A server of the previous release sends no hazards, but its moves show which workloads stop.
     pub fn hazards(&self) -> Vec<Hazard> {
-        if self.hazards.is_empty() {
-            return self.moves().into_values().filter_map(WorkloadMove::hazard).collect();
+        let mut hazards = self.hazards.clone();
+        // A server of the previous release sends no hazards, but its moves show which workloads stop.
+        if hazards.is_empty() {
+            hazards.extend(self.moves().into_values().filter_map(WorkloadMove::hazard));
         }
-        self.hazards.clone()
+
+        for entry in self.moves().into_values().filter(|entry| !entry.is_finished()) {
+            hazards.extend(entry.workload.drain_hazard("cannot be forecast, and may fit on no other node"));
+        }
+        hazards
     }
 
     /// The methods for `DrainRequest::announced`, which assumes `StartFirst` for a workload that it does not list.
     pub fn methods(&self) -> BTreeMap<String, MoveMethod> {
         let mut methods = BTreeMap::new();
         for (id, entry) in self.moves() {
-            // A workload without a verdict may stop, which the server reports as a hazard of the request.
+            // A workload without a verdict may stop, which `hazards` reports.
             let method = if entry.is_finished() { entry.method } else { MoveMethod::Stop };
             if method != MoveMethod::StartFirst {
                 methods.insert(id, method);
