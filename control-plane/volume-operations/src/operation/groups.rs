@@ -31,13 +31,17 @@ pub fn warn_of_rest(step: &mut OperationStep<'_, '_>, switched: &[(String, Strin
                      {namespace} --to {node}`"
                 ));
             }
-            report_mismatch(step, &name, effect, advice);
+
+            // Only a dry run reports the hazard. The stored operation keeps it as a note.
+            step.warn(format!("warning: this operation will {effect}; {advice}"));
+            let hazard = Hazard::new(HazardKind::InconsistentData, format!("{namespace}/{name}"), effect);
+            step.hazards.push(hazard.with_fix(advice));
         }
     }
 }
 
-/// Reports a hazard if other deleted claims of the chosen copy's namespace have left `copies`. If their workloads are
-/// gone too, only the user knows which of them belong together.
+/// Lists the `copies` that other deleted claims of the chosen copy's namespace have left. This is no hazard, because
+/// the adoption replaces no files, and only the user knows which of them belong together.
 pub fn warn_of_kept(step: &mut OperationStep<'_, '_>, chosen: &StoredCopy, copies: &[StoredCopy]) {
     let Some(own) = &chosen.marker.claim else { return };
     let users = CopyUsers::of(step.view);
@@ -54,17 +58,14 @@ pub fn warn_of_kept(step: &mut OperationStep<'_, '_>, chosen: &StoredCopy, copie
     }
 
     if !kept.is_empty() {
-        let effect = format!("bring back PVC {} without {} on {}", own.name, kept.join(", "), chosen.node);
-        let fix = "before you start a pod, adopt all copies that it mounts with `copepod volume adopt ID ID`";
-        report_mismatch(step, &own.name, effect, fix);
+        step.warn(format!(
+            "warning: node {} also keeps {}; before you start a pod, adopt each copy that it mounts with `copepod \
+             volume adopt ID -n {}`",
+            chosen.node,
+            kept.join(", "),
+            step.namespace
+        ));
     }
-}
-
-/// Reports a hazard to a dry run. The stored operation keeps it as a note.
-fn report_mismatch(step: &mut OperationStep<'_, '_>, claim: &str, effect: String, fix: &str) {
-    step.warn(format!("warning: this operation will {effect}; {fix}"));
-    let subject = format!("{}/{claim}", step.namespace);
-    step.hazards.push(Hazard::new(HazardKind::InconsistentData, subject, effect).with_fix(fix));
 }
 
 /// Returns the one of `candidates` that has the files from the same moment as `chosen`. `rivals` are all copies of the

@@ -119,7 +119,7 @@ impl ReleasedVolumes {
     /// Brings the deleted PVC back from what its marker records, and starts its pod.
     pub fn adopt_the_deleted_volume(&self, cluster: &LabCluster) {
         let numbers = inode(&storage(cluster, self.moved_from).join(".old").join(self.deleted).join("numbers"));
-        cluster.ok(&["volume", "adopt", self.deleted, "--yes"]);
+        cluster.ok(&["volume", "adopt", self.deleted]);
 
         let volume = string(&cluster.get(&["pvc", "data-db-1"])["spec"]["volumeName"]);
         assert_has_the_released_files(&storage(cluster, self.moved_from).join(volume));
