@@ -102,7 +102,7 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
         match &plan.source {
             Some(source) => {
                 plan.warnings.extend(warnings(view, group, source, is_running));
-                let others = side_effects(view, group);
+                let others = side_effects(view, group, is_running);
                 plan.hazards = [plan.lost_writes(), others.clone()].concat();
                 // A client of the previous release reads only the warnings.
                 plan.warnings.extend(others.iter().map(|hazard| format!("this would {}", hazard.effect)));

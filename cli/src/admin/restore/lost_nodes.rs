@@ -217,9 +217,7 @@ impl LostNodes {
             }));
         }
         self.promotions.iter().for_each(|planned| promotions::print(planned, restore.cluster.client.consent()));
-        // The pods of a lost node are down already.
-        let hazards = self.promotions.iter().flat_map(promotions::hazards);
-        self.hazards.extend(hazards.filter(|hazard| !hazard.id.is_of(HazardKind::Downtime)));
+        self.hazards.extend(self.promotions.iter().flat_map(promotions::hazards));
         self.settled.extend(self.promotions.iter().flat_map(labels));
         self.volumes.retain(|label, _| !self.settled.contains(label));
         Ok(())

@@ -45,6 +45,9 @@ pub fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_r
     warnings.extend(
         later.and_then(|it| it.node).map(|other| format!("node {other} has a newer standby, and does not answer")),
     );
+    if !is_running {
+        warnings.extend(bare_pods(group).map(|pod| format!("pod {pod} has no controller; create it again afterwards")));
+    }
     if StandbyNodeState::of(view, node) == Some(StandbyNodeState::Fit) {
         warnings.extend(group.place(view, Some(node), &[]).err());
     }
@@ -52,7 +55,7 @@ pub fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_r
 }
 
 /// Lists the hazards of a promotion apart from the writes that it loses.
-pub fn side_effects(view: &View, group: &VolumeGroup) -> Vec<Hazard> {
+pub fn side_effects(view: &View, group: &VolumeGroup, is_running: bool) -> Vec<Hazard> {
     let namespace = &group.namespace;
     let mut hazards = Vec::new();
 
@@ -67,12 +70,18 @@ pub fn side_effects(view: &View, group: &VolumeGroup) -> Vec<Hazard> {
         }
     }
 
-    for pod in group.pods.values().filter(|pod| pod.node.is_some() && pod.meta.controller().is_none()) {
-        let label = format!("{namespace}/{}", pod.key.name());
+    // The pods of a node that is down are down already.
+    for pod in bare_pods(group).filter(|_| is_running) {
+        let label = format!("{namespace}/{pod}");
         let effect = format!("delete the pod {label}, which has no controller to replace it");
         hazards.push(Hazard::new(HazardKind::Downtime, label, effect).with_fix("create the pod again afterwards"));
     }
     hazards
+}
+
+/// Returns the names of the scheduled pods that no controller would replace.
+fn bare_pods(group: &VolumeGroup) -> impl Iterator<Item = &str> {
+    group.pods.values().filter(|pod| pod.node.is_some() && pod.meta.controller().is_none()).map(|pod| pod.key.name())
 }
 
 /// A move leaves a copy behind for a day. Names it if it is from after `taken`, the time of what the volume would go on with.
