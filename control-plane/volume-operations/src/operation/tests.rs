@@ -712,7 +712,7 @@ fn an_operation_on_a_part_of_a_group_names_the_rest() {
         scene.run_until(Done);
         let status = scene.operation().status;
         for text in [status.steps.concat(), status.notes.concat()] {
-            assert!(text.contains("PVC up is mounted together with data"), "{status:?}");
+            assert!(text.contains("PVC data, while PVC up of the same pod keeps its current files"), "{status:?}");
             assert_eq!(text.contains("`copepod volume move up -n shop --to n2`"), is_split, "{status:?}");
         }
     }

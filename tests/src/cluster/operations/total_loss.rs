@@ -132,7 +132,8 @@ fn a_compose_application_serves_again_after_two_commands_on_new_machines() {
     cluster.ok(&["up", "--servers", "1", "--nodes", "1", "--separate-images"]);
     assert!(cluster.ok(&["get", "node", "n2"]).contains("NotReady"));
     let unconfirmed = restore(&["--volumes", "all"]);
-    assert!(!unconfirmed.status.success() && text(&unconfirmed).contains("add --yes"), "{}", text(&unconfirmed));
+    let refusal = text(&unconfirmed);
+    assert!(!unconfirmed.status.success() && refusal.contains("--accept loses-writes:"), "{refusal}");
     assert!(!cluster.get(&["node", "n2"]).is_null(), "no node is given up unasked");
 
     let said = succeeds(&["--volumes", "all", "--yes"]);
