@@ -182,8 +182,8 @@ pub fn is_typed() -> bool {
     is_interactive() && std::io::stdout().is_terminal()
 }
 
-/// Asks a question whose default answer is no. Apart from hazards, only the terms of a service are asked about.
-pub fn ask_yes_or_no(question: &str) -> CliResult<bool> {
+/// Asks a question whose default answer is no.
+fn ask_yes_or_no(question: &str) -> CliResult<bool> {
     eprint!("{question} [y/N] ");
     let answer = limited_input::read_answer(std::io::stdin().lock()).context("standard input")?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

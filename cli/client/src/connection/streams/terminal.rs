@@ -1,18 +1,15 @@
 //! The operator's terminal, while a remote command uses it.
 
-use std::{io::IsTerminal, pin::pin};
+use std::pin::pin;
 
 use futures::StreamExt;
 use tokio::sync::mpsc;
 
+pub use crate::os::RawMode;
 use crate::{
-    connection::{Client, streams::remote_command::StreamInput},
+    connection::streams::remote_command::StreamInput,
     error::{CliError, CliResult, ErrorContext},
     os,
-};
-pub use crate::{
-    consent::{ask_yes_or_no, is_interactive},
-    os::RawMode,
 };
 
 /// Maximum number of bytes in one read.
@@ -74,43 +71,4 @@ pub fn ask_password(question: &str) -> CliResult<Option<String>> {
         true => String::from_utf8(typed).map(Some).context("the password"),
         false => Err(CliError::new("interrupted")),
     }
-}
-
-/// Lists losses that the command line has asked for, and returns whether to continue. A person gets a chance to decline,
-/// and a script has already given its consent. For any other loss, use [`require_consent`].
-pub fn confirm_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult<bool> {
-    if items.is_empty() {
-        return Ok(true);
-    }
-
-    eprintln!("{heading}:\n  {}", items.join("\n  "));
-    Ok(yes || !is_interactive() || ask_yes_or_no("Continue?")?)
-}
-
-/// Does the same, and fails if the user declines.
-pub fn require_on_terminal(heading: &str, items: &[String], yes: bool) -> CliResult {
-    if confirm_on_terminal(heading, items, yes)? { Ok(()) } else { Err(CliError::new("nothing was changed")) }
-}
-
-/// Lists risks that the command line has not asked for, and fails unless a person accepts them or `--yes` was passed.
-pub fn require_consent(heading: &str, items: &[String], yes: bool) -> CliResult {
-    require_on_terminal(heading, items, yes)?;
-    if items.is_empty() || yes || is_interactive() {
-        return Ok(());
-    }
-    Err(CliError::new("nothing was changed").hint("there is no terminal to ask on; pass --yes to confirm"))
-}
-
-/// Fails unless the user agrees on a terminal. A script has to pass `--yes`.
-pub async fn require_confirmation(client: &Client, question: &str) -> CliResult {
-    let declined = CliError::new("nothing was changed");
-    if !std::io::stdin().is_terminal() {
-        return Err(declined.hint("standard input is not a terminal; pass --yes to confirm"));
-    }
-    if confirm(client.cluster().await, question)? { Ok(()) } else { Err(declined) }
-}
-
-/// Asks a question about a cluster on standard error. Only `y` and `yes` agree.
-pub fn confirm(cluster: impl std::fmt::Display, question: &str) -> CliResult<bool> {
-    ask_yes_or_no(&format!("cluster {cluster}: {question}"))
 }
