@@ -240,19 +240,24 @@ fn note_removed_files(project: &mut Project, pod: &Pod, mount: &ServiceMount, bi
 
     let running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
     let running: BTreeSet<&str> = running.map(|item| text_at(item, "path")).collect();
-
-    // Each build of assets replaces files such as app.1f3a.js with others of the same type.
-    let added: BTreeSet<_> = local.difference(&running).filter_map(|path| Path::new(path).extension()).collect();
-    let is_replaced = |path: &str| Path::new(path).extension().is_some_and(|extension| added.contains(extension));
-    let removed = Vec::from_iter(running.difference(&local).filter(|path| !is_placeholder(path) && !is_replaced(path)));
+    let removed = Vec::from_iter(running.difference(&local).filter(|path| !is_placeholder(path)));
     let Some(first) = removed.first() else { return };
 
     let others = if removed.len() > 1 { format!(" and {} more", removed.len() - 1) } else { String::new() };
+    let summary = format!("{first}{others}");
+
+    // Each build of assets replaces files with others of new names, so a hazard for that would recur on every deploy.
+    if local.difference(&running).any(|path| !is_placeholder(path)) {
+        let (written, advice) = (mount.source, "if that is not intended, apply from a checkout that has all files");
+        project.warn(mount.at, format!("the service loses files that {written} is missing: {summary}; {advice}"));
+        return;
+    }
+
     let files = RemovedFiles {
         service: dns_label(&pod.service.key),
         source: mount.source.to_string(),
         target: text_at(&mount.fields, "mountPath").to_owned(),
-        summary: format!("{first}{others}"),
+        summary,
     };
     project.steps.removed_files.push(files);
 }

@@ -121,13 +121,14 @@ fn files_that_a_copy_loses_are_reported() {
     let both = "== site/a\nx\n== site/b.js\nx";
     let before = web(keys, both);
 
-    for (files, expected) in [
-        (both, None),
-        ("== site/a\nx", Some("b.js")),
-        ("== site/a\nx\n== site/c.css\nx", Some("b.js")),
-        ("== site/a\nx\n== site/rebuilt.js\nx", None),
+    for (files, hazard, warns) in [
+        (both, None, false),
+        ("== site/a\nx", Some("b.js"), false),
+        ("== site/a\nx\n== site/rebuilt.js\nx", None, true),
     ] {
-        assert_eq!(web_in(&before, keys, files)["removed"]["/site"].as_str(), expected, "{files}");
+        let project = web_in(&before, keys, files);
+        assert_eq!(project["removed"]["/site"].as_str(), hazard, "{files}");
+        assert_eq!(project["warnings"].to_string().contains("./site is missing: b.js;"), warns, "{files}");
     }
 }
 
