@@ -1,10 +1,10 @@
-//! `second-writer`: a workload goes from at most one pod to several on a local volume that is not declared shared.
+//! `second-writer`: a workload goes from at most one pod to several on a volume that is not declared shared.
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object, Resource,
-    compose::pod_template,
+    compose::{data_paths, pod_template},
     hazards::{Hazard, HazardKind},
     json::{find_number, text_at},
     persistent_volumes::SHARED_ANNOTATION,
@@ -14,7 +14,7 @@ use copepod_api::{
     },
     stops::STOPPED,
 };
-use copepod_controllers::storage::local::writers::{has_surge, single_writer_claims, written_claims};
+use copepod_controllers::storage::local::writers::{has_surge, single_writer_claims, starts_first, written_claims};
 use copepod_store::View;
 
 use super::Review;
@@ -34,15 +34,21 @@ pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
     let mut hazards = Vec::new();
     for workload in keys.iter().filter_map(|key| review.after.object(key)) {
         let mut claims = single_writer_claims(review.after, workload);
-        if claims.is_empty() || !runs_several_pods(review.after, workload) {
+        // Other host paths are sockets, logs and the like, which pods share by design.
+        let mut paths = data_paths(pod_template(workload.value()));
+        paths.retain(|_| !starts_first(workload.value()));
+        if claims.is_empty() && paths.is_empty() || !runs_several_pods(review.after, workload) {
             continue;
         }
 
         if let Some(old) = review.before.object(&workload.key).filter(|old| runs_several_pods(review.before, old)) {
             let known = written_claims(pod_template(old.value()));
             claims.retain(|claim| !known.contains(claim));
+            let known = data_paths(pod_template(old.value()));
+            paths.retain(|path| !known.contains(path));
         }
         hazards.extend(claims.into_iter().map(|claim| hazard(review, workload, claim)));
+        hazards.extend(paths.into_iter().map(|path| host_path_hazard(review, workload, path)));
     }
     hazards
 }
@@ -58,6 +64,19 @@ fn hazard(review: &Review, workload: &Object, claim: &str) -> Hazard {
 
     let key = Key::new(PERSISTENT_VOLUME_CLAIMS, workload.key.namespace(), claim);
     review.hazard_to(&key, HazardKind::SecondWriter, effect, Some(fix), "let several pods write to one volume")
+}
+
+fn host_path_hazard(review: &Review, workload: &Object, path: &str) -> Hazard {
+    let namespace = workload.key.namespace();
+    if !(review.may_read)(&workload.key) {
+        let effect = format!("let several pods write to one volume in the namespace {namespace}");
+        return Hazard::new(HazardKind::SecondWriter, namespace, effect);
+    }
+
+    let name = workload.key.name();
+    let effect = format!("let several pods of the service {name} write to {path}, which corrupts a database");
+    Hazard::new(HazardKind::SecondWriter, format!("{namespace}/{name}:{path}"), effect)
+        .with_fix("if the pods can share these files, set `deploy.update_config.order: start-first` on the service")
 }
 
 /// Returns the workload whose number of pods a write to this object may change.
@@ -168,7 +187,8 @@ mod tests {
 
         let review = Review { before: &before, after, requests, now: Timestamp::UNIX_EPOCH, may_read: &|_| true };
         let found = hazards(&review);
-        assert!(found.iter().all(|hazard| hazard.id.as_str() == "second-writer:default/data"), "{found:?}");
+        let ids = ["second-writer:default/data", "second-writer:default/db:/srv/db"];
+        assert!(found.iter().all(|hazard| ids.contains(&hazard.id.as_str())), "{found:?}");
         !found.is_empty()
     }
 
@@ -190,11 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn shared_foreign_and_read_only_volumes_may_have_several_pods() {
+    fn shared_and_read_only_volumes_may_have_several_pods() {
         for claim in [
             claim(|it| it["spec"]["accessModes"] = json!(["ReadWriteMany"])),
             claim(|it| it["metadata"]["annotations"][SHARED_ANNOTATION] = json!("true")),
-            claim(|it| it["spec"]["storageClassName"] = json!("disks")),
         ] {
             assert!(!is_refused(&[claim, database(1)], scale(2)));
         }
@@ -203,6 +222,22 @@ mod tests {
             spec["template"]["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);
         });
         assert!(!is_refused(&[claim(|_| ()), reader], scale(2)));
+    }
+
+    #[test]
+    fn a_disk_and_the_host_path_of_a_service_have_one_writer_too() {
+        assert!(is_refused(&[claim(|it| it["spec"]["storageClassName"] = json!("disks")), database(1)], scale(2)));
+
+        for (label, path, expected) in
+            [(SERVICE_LABEL, "/srv/db", true), (SERVICE_LABEL, "/run/db.sock", false), ("tier", "/srv/db", false)]
+        {
+            let service = workload::<Deployment>(|spec| {
+                spec["template"]["metadata"]["labels"][label] = json!("db");
+                spec["template"]["spec"]["volumes"] = json!([{"name": "d", "hostPath": {"path": path}}]);
+                spec["strategy"] = json!({"type": "Recreate"});
+            });
+            assert_eq!(is_refused(&[service], scale(2)), expected, "{label} {path}");
+        }
     }
 
     #[test]

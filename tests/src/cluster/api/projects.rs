@@ -57,7 +57,7 @@ fn a_compose_file_beside_a_manifest_is_chosen_without_a_warning(cluster: &LabClu
 
     let mut list = cluster.command(&["env", "list", "-n", "mixed"]);
     let output = list.current_dir(path(cluster, "mixed")).stdin(Stdio::null()).output().unwrap();
-    assert!(output.status.success() && !text(&output).contains("matches none"), "{}", text(&output));
+    assert!(output.status.success() && text(&output).contains("project stack"), "{}", text(&output));
 }
 
 fn one_file_changes_only_its_objects(cluster: &LabCluster) {

@@ -18,8 +18,8 @@ use crate::{
 impl DeploymentRollout<'_> {
     /// Returns the old sets whose pods have to exit before a new pod is created.
     ///
-    /// With `Recreate`, these are all. With one replica, they are those that write to a local volume of the new pod
-    /// that is not declared shared. Other volumes count only if it was not the user who replaced the template.
+    /// With `Recreate`, these are all. With one replica, they are those that write to one of the
+    /// `stop_first_claims`. Other volumes count only if it was not the user who replaced the template.
     pub fn sets_to_stop(&self, view: &View) -> Vec<usize> {
         if self.is_recreate() {
             return self.old().collect();
