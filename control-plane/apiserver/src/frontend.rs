@@ -51,6 +51,7 @@ pub struct ApiFrontend {
     pub large_transactions: TxnTurns,
     pub history_readers: TxnTurns,
     pub forecasts: TxnTurns,
+    pub reviews: TxnTurns,
     pub project_changes: TxnTurns,
     pub log_searches: permits::SearchLimiter,
 }
@@ -85,6 +86,7 @@ impl ApiFrontend {
             large_transactions: TxnTurns::default(),
             history_readers: TxnTurns::default(),
             forecasts: TxnTurns::default(),
+            reviews: TxnTurns::default(),
             project_changes: TxnTurns::default(),
             log_searches: permits::SearchLimiter::default(),
         }

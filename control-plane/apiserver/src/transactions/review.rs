@@ -83,7 +83,10 @@ async fn find(
 ) -> StatusResult<Vec<Hazard>> {
     let Some(review) = front.config.review else { return Ok(Vec::new()) };
 
+    // A review may run the controllers, and continues after its client has disconnected. So it keeps its turn to the end.
+    let turn = front.reviews.take(&requests[0].user).await?;
     blocking(move || {
+        let _turn = turn;
         for request in &mut requests {
             // A dry run would leave the copy as it is.
             request.options.dry_run = false;
