@@ -32,6 +32,10 @@ const STEPS_MAX: usize = 50_000;
 const HIDDEN_EFFECT: &str = "delete the files of volumes that you may not read";
 
 pub fn find(review: &Review) -> Vec<Hazard> {
+    find_within(review, STEPS_MAX)
+}
+
+fn find_within(review: &Review, steps_max: usize) -> Vec<Hazard> {
     let Review { before, after, requests, .. } = *review;
     if before.count(&PERSISTENT_VOLUMES) == 0 {
         return Vec::new();
@@ -47,7 +51,8 @@ pub fn find(review: &Review) -> Vec<Hazard> {
     let mut hazards = Vec::new();
     let mut settled = None;
     if !indirect.is_empty() {
-        let (view, is_complete) = Review { requests: &indirect, ..*review }.with_fork(|fork| settle(fork, &indirect));
+        let (view, is_complete) =
+            Review { requests: &indirect, ..*review }.with_fork(|fork| settle(fork, &indirect, steps_max));
         hazards.extend(indirect.iter().filter(|_| !is_complete).map(unchecked));
         settled = Some(view);
     }
@@ -111,9 +116,9 @@ fn unchecked(request: &Request) -> Hazard {
 }
 
 /// Runs the controllers. Returns the last view, and whether nothing is left to do.
-fn settle(fork: &mut Fork, requests: &[Request]) -> (View, bool) {
+fn settle(fork: &mut Fork, requests: &[Request], steps_max: usize) -> (View, bool) {
     let n_steps = Cell::new(0);
-    let goes_on = || n_steps.replace(n_steps.get() + 1) < STEPS_MAX;
+    let goes_on = || n_steps.replace(n_steps.get() + 1) < steps_max;
 
     // A StatefulSet scales down only when its other pods are ready, which they may be at any later time.
     let view = fork.view.clone();
@@ -304,6 +309,17 @@ pub(super) mod tests {
             assert_eq!(ids(&deleting, &requests), expected, "{requests:?}");
             assert_eq!(ids(&keeping, &requests), NONE, "{requests:?}");
         }
+    }
+
+    #[test]
+    fn a_simulation_that_reaches_its_limit_is_a_hazard() {
+        let view = shop("Delete");
+        let requests = [with_purpose(delete::<StatefulSet>("shop/db"), TxnPurpose::Apply("".into()))];
+        let now = Timestamp::UNIX_EPOCH;
+        let review = Review { before: &view, after: &view, requests: &requests, now, may_read: &|_| true };
+
+        let found = find_within(&review, 0);
+        assert_eq!(Vec::from_iter(found.iter().map(|hazard| hazard.id.as_str())), ["unchecked:shop"]);
     }
 
     #[test]
