@@ -1,13 +1,20 @@
 //! A hazard of any kind refuses a script in the same way, and only its own ID lets the command continue.
 
-use std::{fs, path::PathBuf, process::Stdio};
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 
 use serde_json::{Value, json};
 
-use super::harness::{BUSYBOX, LabCluster, text};
+use super::{
+    harness::{BUSYBOX, LabCluster, text},
+    operations::{crash, directory, endpoint},
+};
 
 /// Each case has a namespace of its own, with the case's name. The last two take away the node of their volume.
-const CASES: &[HazardCase] = &[
+const WORKLOAD_CASES: &[HazardCase] = &[
     HazardCase {
         namespace: "renamed",
         prepare: |scene| {
@@ -59,13 +66,27 @@ const CASES: &[HazardCase] = &[
         is_repeatable: true,
     },
     HazardCase {
+        namespace: "tracked",
+        prepare: |scene| {
+            scene.track("first");
+            scene.deploy(&format!("{SITE}    volumes: [\"./site:/site\"]\n").replace("shop.test", "tracked.test"));
+            scene.cluster.ok(&["exec", "-n", "tracked", "deployment/web", "--", "sh", "-c", "echo own > /site/page"]);
+            scene.track("second");
+        },
+        command: "apply -f file.yaml --wait",
+        ids: &["loses-writes:"],
+        guarded: "releases",
+        is_repeatable: true,
+    },
+    HazardCase {
         namespace: "edited",
         prepare: |scene| {
             scene.deploy(&format!("{DATABASE}    environment: [\"MODE=${{MODE:-first}}\"]\n"));
             scene.ok("env set MODE=second --project-name shop");
-            scene.ok(r#"patch secret copepod.variables.shop --type merge -p {"stringData":{"MODE":"third"}}"#);
+            scene.ok("env set MODE=third --project-name shop");
+            scene.ok(r#"patch secret copepod.variables.shop --type merge -p {"stringData":{"MODE":"manual"}}"#);
         },
-        command: "rollback shop --to 1",
+        command: "rollback shop --to 2",
         ids: &["loses-variable:edited/shop/MODE"],
         guarded: "releases",
         is_repeatable: false,
@@ -97,6 +118,47 @@ const CASES: &[HazardCase] = &[
         ids: &["strands-data:drained/shop-data"],
         guarded: "node/n2",
         is_repeatable: true,
+    },
+];
+
+/// These change the whole cluster, so they have one without sites. The last one replaces it with a restored copy.
+const CLUSTER_CASES: &[HazardCase] = &[
+    HazardCase {
+        namespace: "certified",
+        // Without a site, no certificate is ordered, so nothing connects to either directory.
+        prepare: |scene| drop(scene.ok("letsencrypt on me@example.org --agree-tos --directory https://localhost/old")),
+        command: "letsencrypt on me@example.org --agree-tos --directory https://localhost/new",
+        ids: &["replaces-certificates:localhost"],
+        guarded: "secrets -n kube-system",
+        is_repeatable: true,
+    },
+    HazardCase {
+        namespace: "expired",
+        prepare: |scene| {
+            scene.ok("backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --keep 0");
+            // The default retention keeps 14, and one each for another hour, day and week.
+            for _ in 0..18 {
+                scene.ok("backup run nightly");
+            }
+            scene.ok("delete backupschedule nightly");
+        },
+        command: "backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly",
+        ids: &["deletes-backups:nightly"],
+        guarded: "backupschedules",
+        is_repeatable: true,
+    },
+    HazardCase {
+        namespace: "forked",
+        prepare: |scene| {
+            scene.deploy(DATABASE);
+            scene.ok("backup $LAB/forked/ --volumes all");
+            scene.restore_server("$LAB/forked/");
+            scene.cluster.until("the copy takes a backup", || scene.try_run("backup $LAB/forked/ --volumes all").0);
+        },
+        command: "restore $LAB/forked/ --volumes all --to-directory restored",
+        ids: &["other-cluster:"],
+        guarded: "./restored",
+        is_repeatable: false,
     },
 ];
 
@@ -133,10 +195,11 @@ const ALLOW_LIST: &str = "    labels: {nginx.ingress.kubernetes.io/whitelist-sou
 struct HazardCase {
     namespace: &'static str,
     prepare: fn(&HazardScene),
+    /// `$LAB` stands for the cluster's directory.
     command: &'static str,
     /// The IDs that the refusal must print. One that ends with a colon has a subject that differs from run to run.
     ids: &'static [&'static str],
-    /// What the command changes, as an operand of `get`.
+    /// What the command changes, as the arguments of `get`, or as a path that begins with `./`.
     guarded: &'static str,
     /// False if the command would then ask for something else, as a second `undo last` does.
     is_repeatable: bool,
@@ -151,9 +214,10 @@ struct HazardScene<'a> {
 impl HazardScene<'_> {
     /// Runs a command as a script does. Returns whether it has succeeded, and its output.
     fn try_run(&self, command: &str) -> (bool, String) {
+        let command = command.replace("$LAB", &self.cluster.directory().to_string_lossy());
         let mut words: Vec<&str> = command.split_whitespace().collect();
-        // These commands act on a node or on a namespace itself.
-        if !["delete", "drain", "cordon", "uncordon"].contains(&words[0]) {
+        // The other commands act on the cluster, a node or a namespace itself.
+        if ["apply", "scale", "env", "patch", "rollback", "undo"].contains(&words[0]) {
             words.extend(["-n", self.namespace]);
         }
 
@@ -178,6 +242,23 @@ impl HazardScene<'_> {
         self.ok("apply -f file.yaml --wait");
     }
 
+    /// Writes `site/page`, and adds it to Git's index.
+    fn track(&self, content: &str) {
+        let script = format!("git init -q; mkdir -p site; echo {content} > site/page; git add site");
+        let status = Command::new("sh").args(["-ec", &script]).current_dir(&self.directory).status();
+        assert!(status.expect("a shell").success(), "{script}");
+    }
+
+    /// Replaces the only server with one that is restored from a repository.
+    fn restore_server(&self, repository: &str) {
+        let (data, address) = (directory(self.cluster, "s1"), endpoint(self.cluster, "s1"));
+        crash(self.cluster, "s1");
+        fs::remove_dir_all(&data).expect("removed");
+
+        self.ok(&format!("restore {repository} --data-dir {data} --name s1 --advertise {address}"));
+        self.ok("up --servers 1 --nodes 1");
+    }
+
     /// Makes the database the only workload of n2.
     fn deploy_on_spare_node(&self) {
         self.ok("uncordon n2");
@@ -187,9 +268,23 @@ impl HazardScene<'_> {
     }
 
     /// Returns the parts of objects that only a command changes.
-    fn state(&self, operand: &str) -> Vec<Value> {
-        let found = self.cluster.get(&[operand, "-n", self.namespace]);
-        let objects = found["items"].as_array().cloned().unwrap_or_else(|| vec![found]);
+    fn state(&self, guarded: &str) -> Vec<Value> {
+        if guarded.starts_with("./") {
+            return vec![json!(self.directory.join(guarded).exists())];
+        }
+
+        let mut words: Vec<&str> = guarded.split_whitespace().collect();
+        if !words.contains(&"-n") {
+            words.extend(["-n", self.namespace]);
+        }
+        let found = self.cluster.get(&words);
+        let mut objects = found["items"].as_array().cloned().unwrap_or_else(|| vec![found]);
+
+        // A controller taints a node some time after it has stopped.
+        for spec in objects.iter_mut().filter_map(|it| it.get_mut("spec")?.as_object_mut()) {
+            spec.remove("taints");
+        }
+
         let parts =
             |it: &Value| json!([it["metadata"]["uid"], it["metadata"]["deletionTimestamp"], it["spec"], it["data"]]);
         objects.iter().map(parts).collect()
@@ -228,20 +323,29 @@ impl HazardScene<'_> {
     }
 }
 
-#[test]
-#[ignore = "needs root, cluster"]
-fn a_script_is_refused_until_it_accepts_the_printed_id() {
-    let cluster = LabCluster::up(1, 2);
+fn check_all(cluster: &LabCluster, cases: &[HazardCase]) {
     let files = tempfile::tempdir().expect("a directory");
-    cluster.ok(&["cordon", "n2"]);
-
-    for case in CASES {
+    for case in cases {
         let directory = files.path().join(case.namespace);
         fs::create_dir(&directory).expect("created");
         cluster.ok(&["create", "namespace", case.namespace]);
 
-        let scene = HazardScene { cluster: &cluster, namespace: case.namespace, directory };
+        let scene = HazardScene { cluster, namespace: case.namespace, directory };
         (case.prepare)(&scene);
         scene.check(case);
     }
+}
+
+#[test]
+#[ignore = "needs root, cluster, git"]
+fn a_script_is_refused_until_it_accepts_the_printed_id() {
+    let cluster = LabCluster::up(1, 2);
+    cluster.ok(&["cordon", "n2"]);
+    check_all(&cluster, WORKLOAD_CASES);
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn hazards_of_certificates_and_backups_need_the_printed_id() {
+    check_all(&LabCluster::up(1, 1), CLUSTER_CASES);
 }
