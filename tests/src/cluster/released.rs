@@ -273,7 +273,7 @@ fn the_server_and_the_backups_of_3c364b4b_open_whole() {
     let check = |server: &Server| {
         assert_has_the_released_objects(server, "3c364b4b", &format!("{KINDS} {KINDS_OF_3C364B4B}"));
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        assert_the_released_user_edits_its_project(server, "3c364b4b", &["migrate-d5be5e2e"]);
+        assert_the_released_user_edits_its_project(server, "3c364b4b", &[]);
     };
     let server = Server::start(&directory.join("s1"), ADDRESS);
     check(&server);
@@ -302,7 +302,7 @@ fn the_server_and_the_backups_of_e29effba_open_whole() {
         assert_lists_the_releases_of_the_project(server, "e29effba");
 
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        assert_the_released_user_edits_its_project(server, "e29effba", &["migrate-d5be5e2e"]);
+        assert_the_released_user_edits_its_project(server, "e29effba", &["migrate-d5be5e2e", "deployment.apps/site"]);
     };
 
     let server = Server::start(&directory.join("s1"), ADDRESS);
@@ -341,7 +341,8 @@ fn open_the_state_with_bind_mounts(commit: &str, address: &str, change: u64) {
         assert_eq!(server.get("deployment paused -n shop")["metadata"]["annotations"]["copepod.io/stopped"], "1");
 
         fs::write(server.data_dir.join("deployer.kubeconfig"), &deployer).expect("written");
-        let unchanged = ["migrate-af7f772e", "deployment.apps/notes", "shop-settings-conf-ac11"];
+        let unchanged =
+            ["migrate-af7f772e", "deployment.apps/site", "deployment.apps/notes", "shop-settings-conf-ac11"];
         assert_the_released_user_edits_its_project(server, commit, &unchanged);
     };
 
@@ -393,13 +394,21 @@ fn assert_restored_the_file_of_the_project(directory: &Path) {
 }
 
 /// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
-/// `own_objects` are those that the projects of other releases do not have.
-fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, own_objects: &[&str]) {
+/// `unchanged` are the objects that do not even gain an annotation or a default of a later release.
+fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, unchanged: &[&str]) {
+    let templates = || {
+        let workloads = server.get("deployments,jobs -n shop");
+        let workloads = workloads["items"].as_array().expect("a list").iter();
+        Vec::from_iter(workloads.map(|it| (it["metadata"]["uid"].clone(), it["spec"]["template"].clone())))
+    };
+    let before = templates();
+
     let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml"));
     assert!(applied.status.success(), "{}", text(&applied));
+    assert_eq!(templates(), before);
+
     let applied = String::from_utf8_lossy(&applied.stdout);
-    for object in ["shop-uploads", "service/migrate", "service/site", "deployment.apps/site"].iter().chain(own_objects)
-    {
+    for object in ["shop-uploads"].iter().chain(unchanged) {
         assert!(applied.lines().any(|line| line.contains(object) && line.contains(" unchanged")), "{applied}");
     }
     let refused = text(&server.run_as("deployer", "get secrets -n default"));
@@ -529,7 +538,7 @@ fn mounted_on(cluster: &LabCluster, node: &str, command: &str, directory: &str) 
     process().expect("it runs").join(&directory)
 }
 
-/// From 0.4.0 on, pods are pinned to a digest, but the archives have no images. So the image store records that digest
+/// Pods are pinned to the digest that they ran, but the archives have no images. So the image store records that digest
 /// as the index of the image that the test has built, and a reference with it means that image.
 fn give_the_image_its_released_digest(cluster: &LabCluster) {
     for entry in fs::read_dir(cluster.directory().join("images/references")).expect("an image store") {
@@ -548,9 +557,7 @@ fn start_the_released_nodes(commit: &str, nodes: &[&str], volume_of_database: &s
     let cluster = LabCluster::up(1, nodes.len() as u32);
     let root = busybox_root().display().to_string();
     cluster.ok(&["image", "build", "example.org/bb:1", "--directory", &root, "--entrypoint", "/bin/sh"]);
-    if ["5bcdab11", "96ce6c27"].contains(&commit) {
-        give_the_image_its_released_digest(&cluster);
-    }
+    give_the_image_its_released_digest(&cluster);
 
     for node in nodes {
         cluster.ok(&["lab", "stop", node]);
