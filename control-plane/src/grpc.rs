@@ -87,6 +87,7 @@ mod tests {
     use axum::body::Bytes;
     use copepod_api::Timestamp;
     use copepod_apiserver::Webhooks;
+    use copepod_binaries::from_this_build;
     use copepod_identity::CertificateAuthority;
     use copepod_membership::{join_service::JoinService, key_directory::KeyDirectory, pinned_connection};
     use copepod_nodes::NodeHub;
@@ -154,6 +155,7 @@ mod tests {
                 let text = "x".repeat(length);
                 let as_node = JoinRequest { token: text.clone(), ..JoinRequest::default() };
                 let as_server = PeerJoinRequest { token: text.clone(), ..PeerJoinRequest::default() };
+                let (as_node, as_server) = (from_this_build(as_node), from_this_build(as_server));
                 let joining = [nodes.join(as_node).await.unwrap_err(), peers.join(as_server).await.unwrap_err()];
                 assert_eq!(joining.map(|status| status.code()), [code; 2], "{length} bytes");
                 let renewal = nodes

@@ -560,7 +560,8 @@ mod tests {
             let op = Op::Put { key: key.clone(), body, expect: Precondition::Any };
             View::default().apply(&Txn { ops: vec![op] }, Timestamp::UNIX_EPOCH).unwrap().0
         };
-        let refuse = |view: &View| refused_agent(view.object(&key).unwrap(), &user, "install 0.6.0", "now");
+        let refuse =
+            |view: &View| refused_agent(view.object(&key).unwrap(), &user, "install 0.6.0", "2027-01-01T00:00:00Z");
 
         let view = view_with(written_conditions(refuse(&view_with(json!([])))));
         assert!(is_refused(view.object(&key).unwrap()) && refuse(&view).is_none());
