@@ -69,18 +69,20 @@ pub enum Gate {
     /// Programs no longer announce capabilities that every supported release has. Version 0.5.0 takes a missing
     /// flag for a missing capability, so the flags are still sent, but never read.
     ImpliedCapabilities,
-    /// Clients no longer ask which volumes a write deletes, because the server refuses such a write. Version 0.5.0
+    /// Clients no longer ask which volumes a write deletes, because the server reviews their writes. Version 0.5.0
     /// asks, and prints a warning if it gets no answer, so `/copepod/v1/deleted-volumes` answers with an empty list.
     ReviewedDeletions,
+    /// Servers refuse to take a mount from the PVC with its data. A leader of 0.5.0 only warns, which clients print.
+    ReviewedMounts,
 }
 
 impl Gate {
-    pub const ALL: &[Gate] = &[Gate::ImpliedCapabilities, Gate::ReviewedDeletions];
+    pub const ALL: &[Gate] = &[Gate::ImpliedCapabilities, Gate::ReviewedDeletions, Gate::ReviewedMounts];
 
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
-            Gate::ImpliedCapabilities | Gate::ReviewedDeletions => ClusterLevel(6),
+            Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => ClusterLevel(6),
         }
     }
 

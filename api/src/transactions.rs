@@ -135,6 +135,9 @@ pub struct ApplyResult {
     /// For a dry run, the changed fields in the form that the history uses.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub fields: Value,
+    /// These are read only for `Gate::ReviewedMounts`.
+    #[serde(rename = "remounts", skip_serializing)]
+    pub mount_warnings: Vec<String>,
     /// The change is made after a migration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub deferred: bool,

@@ -6,7 +6,7 @@ pub mod one_by_one;
 use std::{cell::RefCell, collections::BTreeSet, ops::Range};
 
 use copepod_api::{
-    Kind, Status, StatusResult,
+    Gate, Kind, Status, StatusResult,
     pulled_images::TagRefresh,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASE_OF, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, split_refusals},
@@ -371,7 +371,8 @@ pub fn kinds_of(manifests: &[ObjectManifest]) -> Vec<&'static Kind> {
 pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
-        for warning in result.warnings.iter().filter(|warning| seen.insert(*warning)) {
+        let of_mounts = result.mount_warnings.iter().filter(|_| Gate::ReviewedMounts.is_needed());
+        for warning in result.warnings.iter().chain(of_mounts).filter(|warning| seen.insert(*warning)) {
             eprintln!("warning: {warning}");
         }
 
