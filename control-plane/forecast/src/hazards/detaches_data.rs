@@ -4,7 +4,7 @@
 //! renaming a service selects another one. This rule compares workloads instead of files, so it covers every such
 //! cause, and manifests too.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use copepod_api::{
     Key, Object, Resource,
@@ -12,7 +12,8 @@ use copepod_api::{
     config_copies,
     hazards::{Hazard, HazardKind},
     images::containers,
-    json::{find_text, list_at, text_at},
+    json::{at, find_text, list_at, map_at, text_at},
+    releases::APPLY_SET,
     request::TxnPurpose,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
 };
@@ -24,11 +25,11 @@ use super::Review;
 /// The workloads that continue. A Job does not, and every release may bring a new one.
 const WORKLOADS: [Resource; 4] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS];
 
-/// A container's mount of a PVC.
-#[derive(Clone, Copy, PartialEq)]
+/// A container's mount of a PVC. The PVC of a StatefulSet's first pod stands for all of its claim template.
+#[derive(PartialEq)]
 struct ClaimMount<'a> {
     path: &'a str,
-    claim: &'a str,
+    claim: Cow<'a, str>,
     is_writable: bool,
 }
 
@@ -68,24 +69,24 @@ impl<'a> WorkloadWrite<'a> {
     fn hazards(&self) -> Vec<Hazard> {
         let mounts = claim_mounts(self.workload.value());
         let has_data = |claim: &str| self.review.before.bound_volume(self.namespace(), claim).is_some();
-        let is_left = |old: &&ClaimMount| old.is_writable && !old.is_among(&mounts) && has_data(old.claim);
+        let is_left = |old: &&ClaimMount| old.is_writable && !old.is_among(&mounts) && has_data(&old.claim);
         let (own, others) = self.previous_mounts();
 
         let mut hazards = Vec::new();
         for old in own.iter().filter(is_left) {
             match mounts.iter().find(|new| new.path == old.path && !new.is_among(&own)) {
-                Some(new) if has_data(new.claim) => hazards.push(self.hazard(old, &format!("the PVC {}", new.claim))),
+                Some(new) if has_data(&new.claim) => hazards.push(self.hazard(old, &format!("the PVC {}", new.claim))),
                 Some(_) => hazards.push(self.hazard(old, "an empty volume")),
-                None if !self.is_still_written(old.claim) => hazards.push(self.hazard(old, "no PVC")),
+                None if !self.is_still_written(&old.claim) => hazards.push(self.hazard(old, "no PVC")),
                 None => (),
             }
         }
         for old in others.iter().filter(is_left) {
             let is_empty = match mounts.iter().find(|new| new.path == old.path) {
-                Some(new) => !has_data(new.claim),
+                Some(new) => !has_data(&new.claim),
                 None => has_mount_at(self.workload.value(), old.path),
             };
-            if is_empty && !self.is_still_written(old.claim) {
+            if is_empty && !self.is_still_written(&old.claim) {
                 hazards.push(self.hazard(old, "an empty volume"));
             }
         }
@@ -93,7 +94,7 @@ impl<'a> WorkloadWrite<'a> {
     }
 
     fn hazard(&self, old: &ClaimMount, replacement: &str) -> Hazard {
-        let ClaimMount { path, claim, .. } = *old;
+        let ClaimMount { path, claim, .. } = old;
         let key = &self.workload.key;
         let (workload, fix) = match self.workload.meta.labels.get(SERVICE_LABEL) {
             Some(service) => (
@@ -110,7 +111,7 @@ impl<'a> WorkloadWrite<'a> {
         };
 
         let effect = format!("start {workload} with {replacement} at {path}; its data is in the PVC {claim}");
-        let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), claim);
+        let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), &**claim);
         let hidden_effect = "start a workload without its data, which is in a PVC that you may not read";
         self.review.hazard_to(&claim, HazardKind::DetachesData, effect, Some(fix), hidden_effect)
     }
@@ -138,7 +139,7 @@ impl<'a> WorkloadWrite<'a> {
 
         // The PVCs of a Compose project outlive its workloads, and the project itself may return with another name.
         let mounts = claim_mounts(self.workload.value());
-        let mounted = mounts.iter().map(|mount| Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), mount.claim));
+        let mounted = mounts.iter().map(|mount| Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), &*mount.claim));
         let volumes: Vec<&str> = mounted.filter_map(|key| compose_volume(after.object(&key)?)).collect();
         for claim in before.objects(&PERSISTENT_VOLUME_CLAIMS, Some(self.namespace())) {
             let is_related = self.shares_label(claim, PROJECT_LABEL)
@@ -146,10 +147,35 @@ impl<'a> WorkloadWrite<'a> {
             if is_related && !claim.meta.is_terminating() {
                 let paths = claim.meta.annotations.get(WRITTEN_AT_ANNOTATION).unwrap_or_default().split_terminator(',');
                 let paths = paths.map(|path| path.trim_end_matches('/'));
-                others.extend(paths.map(|path| ClaimMount { path, claim: claim.key.name(), is_writable: true }));
+                others.extend(paths.map(|path| ClaimMount { path, claim: claim.key.name().into(), is_writable: true }));
             }
         }
+        others.extend(self.previous_template_mounts());
         (own, others)
+    }
+
+    /// Returns the mounts that a new StatefulSet may have had before it or a claim template was renamed. Their PVCs
+    /// outlive the set, and have the labels of its selector and the other half of the name.
+    fn previous_template_mounts(&self) -> Vec<ClaimMount<'a>> {
+        let set = self.workload.value();
+        let selector = Vec::from_iter(map_at(set, "spec.selector.matchLabels"));
+        let ordinal = format!("-{}", first_ordinal(set));
+        let pod = format!("-{}{ordinal}", self.workload.key.name());
+
+        let mut mounts = Vec::new();
+        for mount in claim_mounts(set).into_iter().filter(|_| self.workload.key.resource == STATEFUL_SETS) {
+            let Some(template) = mount.claim.strip_suffix(&pod) else { continue };
+            for claim in self.review.before.objects(&PERSISTENT_VOLUME_CLAIMS, Some(self.namespace())) {
+                let name = claim.key.name();
+                let has_template = name.starts_with(&format!("{template}-")) && name.ends_with(&ordinal);
+                let is_selected = !selector.is_empty()
+                    && selector.iter().all(|(label, value)| claim.meta.labels.get(label) == value.as_str());
+                if is_selected && (has_template || name.ends_with(&pod)) && !claim.meta.is_terminating() {
+                    mounts.push(ClaimMount { path: mount.path, claim: name.into(), is_writable: true });
+                }
+            }
+        }
+        mounts
     }
 
     /// Returns whether any workload that is meant to stay writes to a PVC after the requests.
@@ -161,9 +187,18 @@ impl<'a> WorkloadWrite<'a> {
         })
     }
 
-    /// Returns whether a workload belongs to the applied Compose project, but is missing from its files.
+    /// Returns whether a workload belongs to the applied Compose project, or a StatefulSet to the apply set of a new
+    /// workload, but is missing from the files.
     fn is_left_behind(&self, other: &Object) -> bool {
-        self.shares_label(other, PROJECT_LABEL) && self.applied.is_some_and(|applied| !applied.contains(&other.key))
+        let is_in_set = other.key.resource == STATEFUL_SETS
+            && self.review.before.object(&self.workload.key).is_none()
+            && other
+                .meta
+                .annotations
+                .get(APPLY_SET)
+                .is_some_and(|set| self.workload.meta.annotations.get(APPLY_SET) == Some(set));
+        (is_in_set || self.shares_label(other, PROJECT_LABEL))
+            && self.applied.is_some_and(|applied| !applied.contains(&other.key))
     }
 
     fn shares_label(&self, other: &Object, name: &str) -> bool {
@@ -182,7 +217,8 @@ impl ClaimMount<'_> {
 }
 
 fn has_same_mounts(old: &Object, new: &Object) -> bool {
-    old.revision == new.revision || claim_mounts(old.value()) == claim_mounts(new.value())
+    // Moving the range of ordinals is scaling.
+    old.revision == new.revision || pod_mounts(old.value(), 0) == pod_mounts(new.value(), 0)
 }
 
 /// Returns what identifies a PVC within its Compose project: its name without the project's prefix.
@@ -195,20 +231,33 @@ fn has_mount_at(workload: &Value, path: &str) -> bool {
     mounts.any(|mount| text_at(mount, "mountPath").trim_end_matches('/') == path)
 }
 
+fn first_ordinal(workload: &Value) -> i64 {
+    at(workload, "spec.ordinals.start").as_i64().unwrap_or(0)
+}
+
 fn claim_mounts(workload: &Value) -> Vec<ClaimMount<'_>> {
+    pod_mounts(workload, first_ordinal(workload))
+}
+
+fn pod_mounts(workload: &Value, ordinal: i64) -> Vec<ClaimMount<'_>> {
+    let templates = list_at(workload, "spec.volumeClaimTemplates");
     let volumes = list_at(pod_template(workload), "spec.volumes");
 
     let mut mounts = Vec::new();
     for mount in containers(workload).flat_map(|container| list_at(container, "volumeMounts")) {
-        let volume = volumes.iter().find(|volume| volume["name"] == mount["name"]);
-        if let Some(source) = volume.map(|volume| &volume["persistentVolumeClaim"])
+        let (name, path) = (text_at(mount, "name"), text_at(mount, "mountPath").trim_end_matches('/'));
+        let is_writable = mount["readOnly"] != true;
+        let volume = volumes.iter().find(|volume| volume["name"] == name);
+        if templates.iter().any(|template| text_at(template, "metadata.name") == name) {
+            let claim = format!("{name}-{}-{ordinal}", text_at(workload, "metadata.name"));
+            mounts.push(ClaimMount { path, claim: claim.into(), is_writable });
+        } else if let Some(source) = volume.map(|volume| &volume["persistentVolumeClaim"])
             && let Some(claim) = find_text(source, "claimName")
         {
-            let path = text_at(mount, "mountPath").trim_end_matches('/');
             mounts.push(ClaimMount {
                 path,
-                claim,
-                is_writable: mount["readOnly"] != true && source["readOnly"] != true,
+                claim: claim.into(),
+                is_writable: is_writable && source["readOnly"] != true,
             });
         }
     }
@@ -219,7 +268,10 @@ fn claim_mounts(workload: &Value) -> Vec<ClaimMount<'_>> {
 mod tests {
     use copepod_api::{
         Patch, Request, RequestAction, Timestamp, TypedResource,
-        k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolumeClaim},
+        k8s_openapi::api::{
+            apps::v1::{Deployment, StatefulSet},
+            core::v1::PersistentVolumeClaim,
+        },
     };
     use serde_json::json;
 
@@ -277,6 +329,53 @@ mod tests {
             let requests: Vec<Request> = services.split(", ").flat_map(service).collect();
             let expected = Vec::from_iter(is_refused.then_some("detaches-data:shop/app-data"));
             assert_eq!(ids(view, &requests), expected, "{services}");
+        }
+    }
+
+    /// Returns the request for a StatefulSet with a volume at `/data`, from `APPLY_SET NAME APP TEMPLATE REPLICAS`.
+    fn stateful_set(text: &str) -> Request {
+        let [set, name, app, template, replicas] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
+        let claim = json!({"storageClassName": "local", "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}}});
+        let pod = json!({"containers": [{"name": "c", "image": "i",
+            "volumeMounts": [{"name": template, "mountPath": "/data"}]}]});
+        apply::<StatefulSet>(json!({"apiVersion": "apps/v1", "kind": "StatefulSet",
+            "metadata": {"name": name, "annotations": {APPLY_SET: set}},
+            "spec": {
+                "replicas": replicas.parse::<u32>().unwrap(), "selector": {"matchLabels": {"app": app}},
+                "template": {"metadata": {"labels": {"app": app}}, "spec": pod},
+                "volumeClaimTemplates": [{"metadata": {"name": template}, "spec": claim}],
+            },
+        }))
+    }
+
+    #[test]
+    fn a_stateful_set_does_not_start_empty_after_a_rename() {
+        let running = after(&shop("Retain"), &[stateful_set("a pg pg data 1")]);
+        let deleted = after(&running, &[delete::<StatefulSet>("shop/pg")]);
+        let renamed = after(&deleted, &[stateful_set("a new pg data 1")]);
+
+        for (view, sets, is_refused) in [
+            (&running, "a new new data 1", true),
+            (&running, "-pg, b new new data 1", true),
+            (&deleted, "a new pg data 1", true),
+            (&deleted, "a pg pg renamed 1", true),
+            (&running, "a pg pg data 3", false),
+            (&running, "a pg pg data 1, a cache cache data 1", false),
+            (&running, "a pg pg data 1, a replica pg data 1", false),
+            (&running, "b cache cache data 1", false),
+            (&deleted, "a cache cache data 1", false),
+            (&deleted, "a pg pg data 1", false),
+            (&renamed, "a new pg data 2", false),
+            (&renamed, "a pg pg data 1", false),
+            (&renamed, "-new, a pg pg data 1", false),
+        ] {
+            let request = |text: &str| match text.strip_prefix('-') {
+                Some(name) => delete::<StatefulSet>(&format!("shop/{name}")),
+                None => stateful_set(text),
+            };
+            let expected = Vec::from_iter(is_refused.then_some("detaches-data:shop/data-pg-0"));
+            assert_eq!(ids(view, &Vec::from_iter(sets.split(", ").map(request))), expected, "{sets}");
         }
     }
 
