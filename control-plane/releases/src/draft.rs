@@ -78,6 +78,9 @@ impl ReleaseDraft {
             steps::start_independent_services(&mut members);
         }
         let cause = if content.options.changes_variables { ReleaseCause::Variables } else { ReleaseCause::Apply };
+        if cause == ReleaseCause::Variables {
+            content.deletions.retain(|(target, _)| !kept_access::is_kept_object(view, &project, &target.key()));
+        }
         let builds = crate::pushed_tags::before_builds(view, &namespace, &built);
         let spec = ReleaseSpec { project, cause, commit, note, partial, builds, ..ReleaseSpec::default() };
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };

@@ -1,22 +1,23 @@
 //! Keeps the live access rules of sites, and their Secrets, in every rollback. So a rollback never opens a site, and the
-//! review has no reason to refuse it.
+//! review has no reason to refuse it. A later change of variables converts the restored files, so it keeps them too.
 //!
 //! As with replicas, the record has the manifests from the files, and only the writes differ.
 
 use copepod_api::{
-    CollectMap, Object, Patch, Request, RequestAction, group_version,
+    CollectMap, Key, Object, Patch, Request, RequestAction, group_version,
     json::{self, at, each, find_mut, map_at, set_field, text_at},
+    releases::{ReleaseCause, ReleaseSpec},
     request::TxnPurpose,
-    resource::SECRETS,
+    resource::{INGRESSES, SECRETS},
 };
 use copepod_gateways::access_changes::{
     is_route,
-    rollback::{RouteWrites, keep_rules},
+    rollback::{RouteWrites, keep_rules, keep_unaltered_rules, secrets},
 };
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{config_data, label, ownership::is_own_apply, snapshot};
+use crate::{config_data, draft::members_of, label, ownership::is_own_apply, snapshot};
 
 /// Changes or drops requests of a rollback. Returns the line that reports what is kept.
 pub fn keep(view: &View, namespace: &str, requests: &mut Vec<Request>) -> Option<String> {
@@ -48,6 +49,44 @@ pub fn keep(view: &View, namespace: &str, requests: &mut Vec<Request>) -> Option
     });
 
     (!kept.is_empty()).then(|| format!("the rollback keeps the current access rules in {}", kept.join(", ")))
+}
+
+/// Returns the manifest that a change of variables writes instead of `sent`, so that an Ingress or the Secret of a rule
+/// keeps what the variables do not alter.
+pub fn kept_with_variables(view: &View, spec: &ReleaseSpec, key: &Key, sent: &Value) -> Option<Value> {
+    let live = view.object(key).filter(|_| spec.cause == ReleaseCause::Variables)?;
+    let mut manifest = sent.clone();
+    if key.resource == INGRESSES {
+        keep_unaltered_rules(live, &converted_manifest(view, &spec.project, key)?, &mut manifest);
+        return Some(with_ownership(manifest, Some(sent), Some(live)));
+    }
+
+    if key.resource != SECRETS || !changes_data(live, Some(sent)) || !secrets(view, key.namespace()).contains(key) {
+        return None;
+    }
+    let released = converted_manifest(view, &spec.project, key)?;
+    json::remove(&mut manifest, "stringData");
+    json::copy_field(&mut manifest, "data", &live.to_value());
+    (config_data::entries(&SECRETS, &released) == config_data::entries(&SECRETS, sent)).then_some(manifest)
+}
+
+/// Returns whether an Ingress or the Secret of a rule exists although the live release's files do not have it, as when
+/// a rollback has kept it. A change of variables must not delete it.
+pub fn is_kept_object(view: &View, project: &str, key: &Key) -> bool {
+    let is_of_rule =
+        key.resource == INGRESSES || key.resource == SECRETS && secrets(view, key.namespace()).contains(key);
+    is_of_rule && converted_manifest(view, project, key).is_none()
+}
+
+/// Returns an object as the live release's files and variables state it. The record of an automatic rollback has
+/// snapshots instead, so this reads the oldest release with the same files and variables.
+fn converted_manifest(view: &View, project: &str, key: &Key) -> Option<Value> {
+    let history = crate::history(view, key.namespace(), project);
+    let live = history.live()?;
+    let oldest_first = history.all().iter().rev();
+    let same = oldest_first.filter(|it| it.origin() == live.origin() && it.spec.variables_of == live.spec.variables_of);
+    let mut members = same.flat_map(|release| members_of(view, release));
+    members.find(|(object, _)| object.key(key.namespace()) == *key).map(|(_, manifest)| manifest)
 }
 
 fn applied_manifest(request: &Request) -> Option<&Value> {

@@ -78,7 +78,8 @@ impl ReleaseWriter<'_> {
 
     fn server_side_apply(&self, object: &ReleasedObject, manifest: &Value) -> Request {
         let key = object.key(self.namespace);
-        let mut manifest = manifest.clone();
+        let kept = kept_access::kept_with_variables(self.view, self.spec, &key, manifest);
+        let mut manifest = kept.unwrap_or_else(|| manifest.clone());
         if let Some(replicas) = scale::kept_replicas(self.view, &self.spec.project, self.spec.cause, &key, &manifest) {
             set_field(&mut manifest, ["spec", "replicas"], json!(replicas));
         }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     Key, Object, Timestamp,
     ingress::{GATEWAY_CLASS, class_name},
-    json::{self, each, find_mut, has, set_field, text_at},
+    json::{self, at, each, find_mut, has, map_at, set_field, text_at},
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESSES, SECRETS},
 };
@@ -61,6 +61,22 @@ pub fn keep_rules(
         writes.retain(|key, _| !opens_path(view, &after, [key]));
     };
     &secrets(view, namespace) & &secrets(&after, namespace)
+}
+
+/// Gives a manifest the rules of the live Ingress, except for the annotations in which it differs from `released`.
+pub fn keep_unaltered_rules(live: &Object, released: &Value, manifest: &mut Value) {
+    let sent = manifest.clone();
+    copy_rules(live, manifest);
+
+    let (old, new) = (at(released, "metadata.annotations"), at(&sent, "metadata.annotations"));
+    let is_allow_list = |name: &str| name.strip_prefix(PREFIX).and_then(rule_of) == Some(AccessRule::AllowList);
+    let Some(Value::Object(annotations)) = find_mut(manifest, "metadata.annotations") else { return };
+    let all = map_at(released, "metadata.annotations").chain(map_at(&sent, "metadata.annotations"));
+    for (name, _) in all.filter(|(name, _)| old[*name] != new[*name]) {
+        // An allow list has two names.
+        annotations.retain(|other, _| other != name && !(is_allow_list(other) && is_allow_list(name)));
+        annotations.extend(new.get(name).map(|value| (name.to_owned(), value.clone())));
+    }
 }
 
 fn opens_path<'a>(before: &View, after: &View, routes: impl IntoIterator<Item = &'a Key>) -> bool {
@@ -167,7 +183,7 @@ fn backend_at(view: &View, namespace: &str, host: &str, path: &SitePath) -> Opti
 }
 
 /// Returns the Secrets with the users and the client CAs of a namespace's Ingresses.
-fn secrets(view: &View, namespace: &str) -> BTreeSet<Key> {
+pub fn secrets(view: &View, namespace: &str) -> BTreeSet<Key> {
     let all = view.objects(&INGRESSES, Some(namespace)).map(|ingress| IngressOptions::of(ingress));
     let names = all.flat_map(|it| [it.users.map(|(name, _)| name), it.client_certificate.map(|(name, _)| name)]);
     names.flatten().map(|name| Key::new(SECRETS, namespace, name.as_str())).collect()

@@ -11,6 +11,7 @@ use copepod_api::{
 
 use super::*;
 
+const ALLOW_LIST: &str = "nginx.ingress.kubernetes.io/allowlist-source-range";
 const AUTH_TYPE: &str = "nginx.ingress.kubernetes.io/auth-type";
 const AUTH_SECRET: &str = "nginx.ingress.kubernetes.io/auth-secret";
 
@@ -113,5 +114,66 @@ fn a_reverted_rename_takes_the_password_along() {
         let second = [ingress("site", "/", true), users("ann"), deletion];
         let cluster = rolled_back(&[ingress("web", "/", false)], &second, is_automatic);
         assert_eq!(routes(&cluster), "web>web:users ann:{SHA}x");
+    }
+}
+
+fn change_variables(cluster: &mut Cluster, version: u32, others: &[Request]) {
+    let mut requests = site(version, others);
+    requests.iter_mut().for_each(|request| request.options.changes_variables = true);
+    assert!(cluster.release(requests).unwrap());
+}
+
+#[test]
+fn changes_of_variables_keep_a_password_that_a_rollback_kept() {
+    for is_automatic in [false, true] {
+        let open = [ingress("web", "/", false)];
+        let mut cluster = rolled_back(&open, &[ingress("web", "/", true), users("ann")], is_automatic);
+        for version in [3, 4] {
+            change_variables(&mut cluster, version, &open);
+            assert_eq!(routes(&cluster), "web>web:users ann:{SHA}x");
+        }
+
+        cluster.release(site(5, &open)).unwrap();
+        assert_eq!(routes(&cluster), "web>web:open ann:{SHA}x");
+    }
+}
+
+#[test]
+fn a_change_of_variables_deletes_only_routes_that_the_files_had() {
+    for is_automatic in [false, true] {
+        let second = [ingress("web", "/", false), ingress("admin", "/admin", true), users("ann")];
+        let mut cluster = rolled_back(&second[..1], &second, is_automatic);
+
+        // The client deletes every object that the converted files do not have.
+        let delete = |name| Request::delete::<Ingress>(&ada(), "default", name, Default::default());
+        let secret = Request::delete::<Secret>(&ada(), "default", "users", Default::default());
+        change_variables(&mut cluster, 3, &[delete("web"), delete("admin"), secret]);
+        assert_eq!(routes(&cluster), "admin>web:users ann:{SHA}x");
+    }
+}
+
+#[test]
+fn a_change_of_variables_keeps_the_contents_of_each_rule_that_it_does_not_alter() {
+    let guarded = |range: &str, user: &str| {
+        let mut request = ingress("web", "/", true);
+        if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &mut request.action {
+            manifest["metadata"]["annotations"][ALLOW_LIST] = json!(range);
+        }
+        [request, users(user)]
+    };
+    let (old, kept, new) = ("192.0.2.1/32", "192.0.2.2/32", "192.0.2.3/32");
+
+    for is_automatic in [false, true] {
+        let mut cluster = rolled_back(&guarded(old, "ann"), &guarded(kept, "bob"), is_automatic);
+        for (version, sent, (range, user)) in [
+            (3, guarded(old, "ann"), (kept, "bob")),
+            (4, guarded(old, "cy"), (kept, "cy")),
+            (5, guarded(new, "cy"), (new, "cy")),
+        ] {
+            change_variables(&mut cluster, version, &sent);
+            let live = cluster.view.object(&Key::new(INGRESSES, "default", "web")).unwrap();
+            assert_eq!(live.meta.annotations.get(ALLOW_LIST), Some(range));
+            assert_eq!(routes(&cluster), format!("web>web:users {user}:{{SHA}}x"));
+        }
     }
 }
