@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use copepod_api::backups::{RepositoryAccess, S3_SCHEME};
 use tokio::runtime::Handle;
 
-use crate::{BackupCatalog, BackupRepository, BackupStore, DirectoryStore, S3Store};
+use crate::{BackupRepository, BackupStore, DirectoryStore, S3Store};
 
 /// Where a repository is, with what opens it.
 pub struct BackupDestination<'a> {
@@ -25,13 +25,12 @@ impl BackupDestination<'_> {
     }
 
     /// Opens the repository as a backup would, but writes nothing. Returns `None` if a backup would create it.
-    pub fn inspect(&self) -> io::Result<Option<BackupCatalog>> {
+    pub fn inspect(&self) -> io::Result<Option<BackupRepository>> {
         let store = self.store_to_write()?;
         // Somebody is waiting for the answer.
         store.watch_retries(Box::new(|_| false));
 
-        let repository = BackupRepository::find(store, self.access.password.as_deref())?;
-        repository.map(|repository| repository.catalog()).transpose()
+        BackupRepository::find(store, self.access.password.as_deref())
     }
 
     /// Recovers the deleted objects that a versioned bucket still has, and returns their number.

@@ -54,7 +54,9 @@ mod tests {
             let store = Arc::new(DirectoryStore(directory.path().to_owned()));
             BackupRepository::open_or_create(store.clone(), Some(stored)).unwrap();
 
-            assert_eq!(BackupRepository::open(store, Some(given)).is_ok(), opens, "{stored:?}, {given:?}");
+            let opened = BackupRepository::open(store, Some(given)).ok();
+            let exact = opened.as_ref().and_then(BackupRepository::exact_password);
+            assert_eq!(exact, opens.then_some(stored), "{stored:?}, {given:?}");
         }
     }
 }

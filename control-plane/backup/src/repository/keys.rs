@@ -51,6 +51,8 @@ pub(super) struct RepositoryKeys {
     found: Option<Vec<u8>>,
     /// The secret of each generation, the newest first. Empty without encryption.
     secrets: Vec<KeySecret>,
+    /// The spelling of the password that the header was written with.
+    password: Option<String>,
     current: PieceCipher,
     earlier: Vec<PieceCipher>,
 }
@@ -73,7 +75,7 @@ impl RepositoryKeys {
 
         let (found, mut failure) = match store.get(&header_name(generation), None) {
             Ok(header) => match unlock(&header, generation, password) {
-                Ok(secrets) => return Ok(RepositoryKeys::new(generation, header, secrets)),
+                Ok((secrets, password)) => return Ok(RepositoryKeys::new(generation, header, secrets, password)),
                 // An older copy must not let this version write to, or prune, a format that it does not know.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
                 Err(error) => (Some(header), error),
@@ -89,7 +91,9 @@ impl RepositoryKeys {
                 continue;
             }
             match unlock(&header, generation, password) {
-                Ok(secrets) => return Ok(RepositoryKeys { found, ..RepositoryKeys::new(generation, header, secrets) }),
+                Ok((secrets, password)) => {
+                    return Ok(RepositoryKeys { found, ..RepositoryKeys::new(generation, header, secrets, password) });
+                }
                 Err(error) if failure.kind() == io::ErrorKind::NotFound => failure = error,
                 Err(_) => (),
             }
@@ -121,7 +125,7 @@ impl RepositoryKeys {
         if store.get(&name, None)? != header {
             return Ok(None);
         }
-        Ok(Some(RepositoryKeys::new(generation, header, secrets)))
+        Ok(Some(RepositoryKeys::new(generation, header, secrets, password.map(str::to_owned))))
     }
 
     pub fn seal(&self, place: &[u8], bytes: Vec<u8>) -> io::Result<Vec<u8>> {
@@ -159,17 +163,22 @@ impl RepositoryKeys {
         }
     }
 
-    fn new(generation: u32, header: Vec<u8>, secrets: Vec<KeySecret>) -> RepositoryKeys {
+    fn new(generation: u32, header: Vec<u8>, secrets: Vec<KeySecret>, password: Option<String>) -> RepositoryKeys {
         let mut ciphers = secrets.iter().map(|secret| PieceCipher::from_secret(secret));
         let current = ciphers.next().unwrap_or(PieceCipher::PLAIN);
         let earlier = ciphers.collect();
-        RepositoryKeys { generation, found: Some(header.clone()), header, secrets, current, earlier }
+        RepositoryKeys { generation, found: Some(header.clone()), header, secrets, password, current, earlier }
     }
 }
 
 impl BackupRepository {
     pub fn is_encrypted(&self) -> bool {
         !self.keys.secrets.is_empty()
+    }
+
+    /// Returns the spelling of the password that opened the repository, which may differ from the given one.
+    pub fn exact_password(&self) -> Option<&str> {
+        self.keys.password.as_deref()
     }
 
     /// Makes this the repository's password.
@@ -247,8 +256,8 @@ fn list_headers(store: &dyn BackupStore) -> io::Result<Vec<ListedHeader>> {
     Ok(headers)
 }
 
-/// Returns the secrets that a header and a password yield, the newest first.
-fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<Vec<KeySecret>> {
+/// Returns the secrets that a header and a password yield, the newest first, and the spelling that matched.
+fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<(Vec<KeySecret>, Option<String>)> {
     let name = header_name(generation);
     let header: KeyHeader = serde_json::from_slice(header).map_err(|error| {
         let advice = if generation > 0 { "; put it back, or move it away to use the previous password" } else { "" };
@@ -261,7 +270,7 @@ fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<
 
     let (encryption, password) = match (header.encryption, password) {
         (Some(encryption), Some(password)) => (encryption, password),
-        (None, None) => return Ok(Vec::new()),
+        (None, None) => return Ok((Vec::new(), None)),
         // Whoever can write to the store must not be able to switch the encryption off.
         (None, Some(_)) => return Err(malformed("the repository is not encrypted, but --password-file was given")),
         (Some(_), None) => {
@@ -272,16 +281,16 @@ fn unlock(header: &[u8], generation: u32, password: Option<&str>) -> io::Result<
         return Err(malformed(format!("{name} is damaged")));
     }
 
-    let opened = password::spellings(password).iter().find_map(|password| {
-        let secret = PieceCipher::secret_of_password(password, &encryption.salt, encryption.iterations);
+    let opened = password::spellings(password).into_iter().find_map(|password| {
+        let secret = PieceCipher::secret_of_password(&password, &encryption.salt, encryption.iterations);
         let earlier = PieceCipher::from_secret(&secret).open(name.as_bytes(), &encryption.proof).ok()?;
-        Some((secret, earlier))
+        Some((secret, earlier, password))
     });
-    let Some((secret, earlier)) = opened else {
+    let Some((secret, earlier, password)) = opened else {
         let remark = if generation > 0 { ", whose password has been changed" } else { "" };
         return Err(malformed(format!("wrong password for this repository{remark}")));
     };
     let mut secrets = vec![secret];
     secrets.extend_from_slice(earlier.as_chunks().0);
-    Ok(secrets)
+    Ok((secrets, Some(password)))
 }

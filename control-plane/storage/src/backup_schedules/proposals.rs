@@ -31,10 +31,13 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
 
     spec.check(Timestamp::now()).map_err(Status::bad_request)?;
     let access = access.apply_to(stored.unwrap_or_default(), &spec.destination);
-    let access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;
+    let mut access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;
 
-    let catalog = open(&view, &name, &spec, access.clone())
+    let (catalog, password) = open(&view, &name, &spec, access.clone())
         .map_err(|error| Status::bad_request(format!("the server cannot use {}: {error}", spec.destination)))?;
+    // After a rollback, 0.5.0 does not try the password with and without a byte order mark.
+    access.password = password;
+
     let cluster = backups.replica.generation().map(|generation| generation.cluster_id);
     if let Some(other) = catalog.manifests.first().filter(|newest| Some(&newest.cluster) != cluster.as_ref()) {
         let why = format!("{} belongs to cluster {}; use another destination", spec.destination, other.cluster);
@@ -51,19 +54,26 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     })
 }
 
-fn open(view: &View, name: &str, spec: &BackupScheduleSpec, mut access: RepositoryAccess) -> io::Result<BackupCatalog> {
+/// Returns the catalog, and the spelling of the password that opens the repository.
+fn open(
+    view: &View,
+    name: &str,
+    spec: &BackupScheduleSpec,
+    mut access: RepositoryAccess,
+) -> io::Result<(BackupCatalog, Option<String>)> {
     if let Some(s3) = &mut access.s3 {
         s3.max_attempts = Some(ATTEMPTS);
     }
     let destination = BackupDestination { place: &spec.destination, access: &access, runtime: Handle::current() };
     destination.store_to_write()?;
-    if let Some(catalog) = destination.inspect()? {
-        return Ok(catalog);
+    if let Some(repository) = destination.inspect()? {
+        return Ok((repository.catalog()?, repository.exact_password().map(str::to_owned)));
     }
 
     let stored = view.object(&Key::new(BACKUP_SCHEDULES, "", name)).map(|schedule| schedule.value());
     if stored.is_some_and(|it| timing::has_repository(it) && it["spec"]["destination"] == spec.destination) {
         return Err(repositories::vanished(spec));
     }
-    destination.open_or_create().map(|_| BackupCatalog::default())
+    let repository = destination.open_or_create()?;
+    Ok((BackupCatalog::default(), repository.exact_password().map(str::to_owned)))
 }
