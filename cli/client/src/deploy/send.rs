@@ -235,12 +235,20 @@ impl<'a> Transactions<'a> {
             return Ok(());
         }
 
+        let ReleaseOrder { project, namespace, .. } = order;
+        // The reply's reason and status code are the same for a missing permission and for an exceeded quota.
+        let hint = if why.contains("cannot create resource") {
+            format!("nothing was changed; `plan` and `apply` need the role `edit` in the namespace {namespace}")
+        } else {
+            format!(
+                "nothing was changed; to continue without releases, run \
+                 `copepod delete releases -l {RELEASE_OF}={project} -n {namespace}`"
+            )
+        };
+
         let project = history.shown_name();
         Err(CliError::new(format!("a rollback of {project} would skip this apply, which cannot be a release: {why}"))
-            .hint(format!(
-                "nothing was changed; to continue without releases, run `copepod delete releases -l {RELEASE_OF}={} -n {}`",
-                order.project, order.namespace
-            )))
+            .hint(hint))
     }
 
     fn warn_of_loss(&self) {
