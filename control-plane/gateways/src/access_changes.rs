@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     EncodedObject, Key, Object, Op, Precondition, Resource, Timestamp, Txn,
+    json::{list_at, text_at},
     resource::{INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES, SECRETS, SERVICES},
 };
 use copepod_store::View;
@@ -97,6 +98,7 @@ pub fn opened_paths<'a>(before: &View, after: &View, routes: impl IntoIterator<I
                 opened.extend(opened_paths_of_host(before, after, key, &host));
             }
         }
+        opened.extend(opened_paths_of_new_hosts(before, after, key));
     }
     opened
 }
@@ -159,20 +161,65 @@ fn opened_paths_of_host(before: &View, after: &View, route: &Key, host: &str) ->
         let above = new.routes_for(path).nth(1).filter(|_| !old.paths.contains_key(path)).map(|(_, above)| above);
 
         let expected: BTreeSet<AccessRule> = previous.iter().chain(above).flat_map(|it| it.rules.clone()).collect();
-        let missing: Vec<&str> = expected.difference(&access.rules).map(|rule| rule.name()).collect();
-        if missing.is_empty() {
-            continue;
-        }
-
-        let host = if host.is_empty() { "*" } else { host };
-        opened.push(OpenedPath {
-            route: route.clone(),
-            address: format!("{host}/{}", path.0.trim_start_matches('/')),
-            missing: missing.join(" and "),
-            previous_route: previous.map(|previous| previous.route),
-        });
+        opened.extend(opened_path(route, host, path, &(&expected - &access.rules), previous.map(|it| it.route)));
     }
     opened
+}
+
+/// Compares each host that a route loses with those that replace it: the catch-all, or a new one for the same backend.
+fn opened_paths_of_new_hosts(before: &View, after: &View, route: &Key) -> Vec<OpenedPath> {
+    let (Some(stored), Some(written)) = (before.object(route), after.object(route)) else { return Vec::new() };
+    let (old_hosts, new_hosts) = (BTreeSet::from_iter(hosts(stored)), BTreeSet::from_iter(hosts(written)));
+
+    let mut opened = Vec::new();
+    for lost in old_hosts.difference(&new_hosts) {
+        let old = HostAccess::of(before, route.namespace(), lost);
+        let services = backends(stored, lost);
+        for host in new_hosts.difference(&old_hosts) {
+            if !host.is_empty() && services.is_disjoint(&backends(written, host)) {
+                continue;
+            }
+
+            let new = HostAccess::of(after, route.namespace(), host);
+            for path in BTreeSet::from_iter(old.paths.keys().chain(new.paths.keys())) {
+                let (Some(previous), Some(access)) = (old.at(path), new.at(path)) else { continue };
+                if previous.route == *route && access.route == *route && !access.is_closed {
+                    let missing = &previous.rules - &access.rules;
+                    opened.extend(opened_path(route, host, path, &missing, Some(previous.route)));
+                }
+            }
+        }
+    }
+    opened
+}
+
+/// Returns `None` if no rule is missing.
+fn opened_path(
+    route: &Key,
+    host: &str,
+    path: &SitePath,
+    missing: &BTreeSet<AccessRule>,
+    previous_route: Option<Key>,
+) -> Option<OpenedPath> {
+    let host = if host.is_empty() { "*" } else { host };
+    (!missing.is_empty()).then(|| OpenedPath {
+        route: route.clone(),
+        address: format!("{host}/{}", path.0.trim_start_matches('/')),
+        missing: Vec::from_iter(missing.iter().map(|rule| rule.name())).join(" and "),
+        previous_route,
+    })
+}
+
+/// Returns the names of the Services that the rules of an Ingress or HTTPRoute have for a host.
+fn backends<'a>(route: &'a Object, host: &str) -> BTreeSet<&'a str> {
+    let mut names = BTreeSet::new();
+    for rule in list_at(route.value(), "spec.rules") {
+        names.extend(list_at(rule, "backendRefs").iter().map(|backend| text_at(backend, "name")));
+        if text_at(rule, "host").eq_ignore_ascii_case(host) {
+            names.extend(list_at(rule, "http.paths").iter().map(|path| text_at(path, "backend.service.name")));
+        }
+    }
+    names
 }
 
 /// A pattern counts as its literal start.

@@ -4,7 +4,7 @@
 //! renaming a service selects another one. This rule compares workloads instead of files, so it covers every such
 //! cause, and manifests too.
 
-use std::{borrow::Cow, collections::BTreeSet};
+use std::{borrow::Cow, collections::BTreeSet, path::Path};
 
 use copepod_api::{
     Key, Object, Resource,
@@ -31,6 +31,8 @@ struct ClaimMount<'a> {
     path: &'a str,
     claim: Cow<'a, str>,
     is_writable: bool,
+    /// Empty for the entire volume. It is `None` for an init container, or if only the PVC remembers the mount.
+    sub_path: Option<&'a str>,
 }
 
 /// A workload that the requests create or change.
@@ -73,6 +75,12 @@ impl<'a> WorkloadWrite<'a> {
         let (own, others) = self.previous_mounts();
 
         let mut hazards = Vec::new();
+        for old in own.iter().filter(|old| old.is_writable && old.sub_path.is_some() && has_data(&old.claim)) {
+            let is_added = |new: &ClaimMount| new.claim == old.claim && new.sub_path.is_some() && !own.contains(new);
+            if mounts.iter().any(is_added) && !mounts.iter().any(|new| new.shows_files_of(old)) {
+                hazards.push(self.move_hazard(old));
+            }
+        }
         for old in own.iter().filter(is_left) {
             match mounts.iter().find(|new| new.path == old.path && !new.is_among(&own)) {
                 Some(new) if has_data(&new.claim) => hazards.push(self.hazard(old, &format!("the PVC {}", new.claim))),
@@ -95,19 +103,35 @@ impl<'a> WorkloadWrite<'a> {
 
     fn hazard(&self, old: &ClaimMount, replacement: &str) -> Hazard {
         let ClaimMount { path, claim, .. } = old;
+        let fix = if self.workload.meta.labels.get(SERVICE_LABEL).is_some() {
+            let changed = if has_mount_at(self.workload.value(), path) { "name" } else { "path" };
+            format!(
+                "to keep using that data, restore the previous {changed}; or list `{claim}:{path}` in the service's \
+                 `volumes`, and add `{claim}: {{external: true}}` to the top-level `volumes`"
+            )
+        } else {
+            format!("to keep using that data, mount the PVC {claim} at {path}")
+        };
+        self.hazard_with_fix(old, replacement, fix)
+    }
+
+    /// Returns the hazard of a PVC that stays mounted, but at another path or with another subpath.
+    fn move_hazard(&self, old: &ClaimMount) -> Hazard {
+        let part = match old.sub_path.unwrap_or_default() {
+            "" => "without a subpath".to_owned(),
+            sub_path => format!("with the subpath {sub_path}"),
+        };
+        let replacement = if has_mount_at(self.workload.value(), old.path) { "other files" } else { "no PVC" };
+        let fix = format!("to keep using that data, mount its volume at {} {part}, as before", old.path);
+        self.hazard_with_fix(old, replacement, fix)
+    }
+
+    fn hazard_with_fix(&self, old: &ClaimMount, replacement: &str, fix: String) -> Hazard {
+        let ClaimMount { path, claim, .. } = old;
         let key = &self.workload.key;
-        let (workload, fix) = match self.workload.meta.labels.get(SERVICE_LABEL) {
-            Some(service) => (
-                format!("the service {service}"),
-                format!(
-                    "to keep using that data, restore the previous name; or list `{claim}:{path}` in the service's \
-                     `volumes`, and add `{claim}: {{external: true}}` to the top-level `volumes`"
-                ),
-            ),
-            None => (
-                config_copies::label(&key.resource, key.name()),
-                format!("to keep using that data, mount the PVC {claim} at {path}"),
-            ),
+        let workload = match self.workload.meta.labels.get(SERVICE_LABEL) {
+            Some(service) => format!("the service {service}"),
+            None => config_copies::label(&key.resource, key.name()),
         };
 
         let effect = format!("start {workload} with {replacement} at {path}; its data is in the PVC {claim}");
@@ -147,7 +171,9 @@ impl<'a> WorkloadWrite<'a> {
             if is_related && !claim.meta.is_terminating() {
                 let paths = claim.meta.annotations.get(WRITTEN_AT_ANNOTATION).unwrap_or_default().split_terminator(',');
                 let paths = paths.map(|path| path.trim_end_matches('/'));
-                others.extend(paths.map(|path| ClaimMount { path, claim: claim.key.name().into(), is_writable: true }));
+                for path in paths.filter(|path| !self.has_successor(claim, path)) {
+                    others.push(ClaimMount { path, claim: claim.key.name().into(), is_writable: true, sub_path: None });
+                }
             }
         }
         others.extend(self.previous_template_mounts());
@@ -171,11 +197,28 @@ impl<'a> WorkloadWrite<'a> {
                 let is_selected = !selector.is_empty()
                     && selector.iter().all(|(label, value)| claim.meta.labels.get(label) == value.as_str());
                 if is_selected && (has_template || name.ends_with(&pod)) && !claim.meta.is_terminating() {
-                    mounts.push(ClaimMount { path: mount.path, claim: name.into(), is_writable: true });
+                    mounts.push(ClaimMount { path: mount.path, claim: name.into(), is_writable: true, sub_path: None });
                 }
             }
         }
         mounts
+    }
+
+    /// Returns whether a service of a PVC's project stays, and already writes to a PVC at this path. An unused PVC is
+    /// then left over from that service, and is not the data of a new one.
+    fn has_successor(&self, claim: &Object, path: &str) -> bool {
+        let Review { before, after, .. } = *self.review;
+        let writes = |it: &Object| claim_mounts(it.value()).iter().any(|mount| mount.path == path && mount.is_writable);
+        let stays = |it: &Object| !it.meta.is_terminating() && !self.is_left_behind(it) && writes(it);
+
+        self.shares_label(claim, PROJECT_LABEL)
+            && WORKLOADS.iter().any(|resource| {
+                before.objects(resource, Some(self.namespace())).any(|old| {
+                    self.shares_label(old, PROJECT_LABEL)
+                        && writes(old)
+                        && after.object(&old.key).is_some_and(|new| stays(new))
+                })
+            })
     }
 
     /// Returns whether any workload that is meant to stay writes to a PVC after the requests.
@@ -214,6 +257,15 @@ impl ClaimMount<'_> {
     fn is_among(&self, mounts: &[ClaimMount]) -> bool {
         mounts.iter().any(|other| other.path == self.path && other.claim == self.claim)
     }
+
+    /// Returns whether the files of an earlier mount are still at its path.
+    fn shows_files_of(&self, old: &ClaimMount) -> bool {
+        let (Some(sub_path), Some(old_sub_path)) = (self.sub_path, old.sub_path) else { return false };
+        let Ok(below) = Path::new(old.path).strip_prefix(self.path) else { return false };
+
+        let root = Path::new("/");
+        self.claim == old.claim && root.join(sub_path).join(below) == root.join(old_sub_path)
+    }
 }
 
 fn has_same_mounts(old: &Object, new: &Object) -> bool {
@@ -242,15 +294,18 @@ fn claim_mounts(workload: &Value) -> Vec<ClaimMount<'_>> {
 fn pod_mounts(workload: &Value, ordinal: i64) -> Vec<ClaimMount<'_>> {
     let templates = list_at(workload, "spec.volumeClaimTemplates");
     let volumes = list_at(pod_template(workload), "spec.volumes");
+    let main_containers = list_at(pod_template(workload), "spec.containers");
 
     let mut mounts = Vec::new();
     for mount in containers(workload).flat_map(|container| list_at(container, "volumeMounts")) {
         let (name, path) = (text_at(mount, "name"), text_at(mount, "mountPath").trim_end_matches('/'));
         let is_writable = mount["readOnly"] != true;
+        let is_main = main_containers.iter().any(|container| list_at(container, "volumeMounts").contains(mount));
+        let sub_path = is_main.then(|| find_text(mount, "subPath").unwrap_or(text_at(mount, "subPathExpr")));
         let volume = volumes.iter().find(|volume| volume["name"] == name);
         if templates.iter().any(|template| text_at(template, "metadata.name") == name) {
             let claim = format!("{name}-{}-{ordinal}", text_at(workload, "metadata.name"));
-            mounts.push(ClaimMount { path, claim: claim.into(), is_writable });
+            mounts.push(ClaimMount { path, claim: claim.into(), is_writable, sub_path });
         } else if let Some(source) = volume.map(|volume| &volume["persistentVolumeClaim"])
             && let Some(claim) = find_text(source, "claimName")
         {
@@ -258,6 +313,7 @@ fn pod_mounts(workload: &Value, ordinal: i64) -> Vec<ClaimMount<'_>> {
                 path,
                 claim: claim.into(),
                 is_writable: is_writable && source["readOnly"] != true,
+                sub_path,
             });
         }
     }
@@ -318,7 +374,7 @@ mod tests {
             (&deleted, "app pg renamed /data", true),
             (&deleted, "renamed pg data /data", true),
             (&running, "app pg data /data", false),
-            (&running, "app pg data /moved", false),
+            (&running, "app pg data /moved", true),
             (&running, "app renamed data /data", false),
             (&running, "app pg data /data, app cache other /data", false),
             (&running, "second cache data /data", false),
@@ -330,6 +386,39 @@ mod tests {
             let expected = Vec::from_iter(is_refused.then_some("detaches-data:shop/app-data"));
             assert_eq!(ids(view, &requests), expected, "{services}");
         }
+    }
+
+    #[test]
+    fn the_files_of_a_mounted_claim_stay_at_their_path() {
+        let mounted = |mounts: &[(&str, &str)]| {
+            let mut requests = service("app pg data /data");
+            let RequestAction::Patch { patch: Patch::Apply(object) } = &mut requests[1].action else { unreachable!() };
+            object["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] =
+                mounts.iter().map(|(path, sub)| json!({"name": "d", "mountPath": path, "subPath": sub})).collect();
+            requests
+        };
+
+        for (old, new, is_refused) in [
+            (vec![("/data", "")], vec![("/data", "pg")], true),
+            (vec![("/data", "pg")], vec![("/data", "db")], true),
+            (vec![("/data", "")], vec![("/data", ""), ("/logs", "logs")], false),
+            (vec![("/data", ""), ("/logs", "logs")], vec![("/data", "")], false),
+            (vec![("/data/pg", "pg")], vec![("/data", "")], false),
+        ] {
+            let running = after(&shop("Retain"), &mounted(&old));
+            let expected = Vec::from_iter(is_refused.then_some("detaches-data:shop/app-data"));
+            assert_eq!(ids(&running, &mounted(&new)), expected, "{old:?} to {new:?}");
+        }
+    }
+
+    #[test]
+    fn the_previous_claim_of_a_staying_service_is_not_the_data_of_a_new_one() {
+        let running = after(&shop("Retain"), &service("app pg data /data"));
+        let renamed = after(&running, &service("app pg renamed /data"));
+        let added = service("app second other /data");
+
+        assert_eq!(ids(&renamed, &[service("app pg renamed /data"), added.clone()].concat()), [""; 0]);
+        assert!(!ids(&renamed, &added).is_empty());
     }
 
     /// Returns the request for a StatefulSet with a volume at `/data`, from `APPLY_SET NAME APP TEMPLATE REPLICAS`.

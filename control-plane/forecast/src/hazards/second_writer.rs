@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object, Resource,
-    compose::{data_paths, pod_template},
+    compose::{PROJECT_LABEL, data_paths, pod_template},
     hazards::{Hazard, HazardKind},
     json::{find_number, text_at},
     persistent_volumes::SHARED_ANNOTATION,
+    releases::APPLY_SET,
     resource::{
         DAEMON_SETS, DEPLOYMENTS, HORIZONTAL_POD_AUTOSCALERS, PERSISTENT_VOLUME_CLAIMS, REPLICA_SETS,
         REPLICATION_CONTROLLERS, STATEFUL_SETS,
@@ -34,6 +35,8 @@ pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
     let mut hazards = Vec::new();
     for workload in keys.iter().filter_map(|key| review.after.object(key)) {
         let mut claims = single_writer_claims(review.after, workload);
+        hazards.extend(rename_hazards(review, workload, &claims));
+
         // Other host paths are sockets, logs and the like, which pods share by design.
         let mut paths = data_paths(pod_template(workload.value()));
         paths.retain(|_| !starts_first(workload.value()));
@@ -41,7 +44,11 @@ pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
             continue;
         }
 
-        if let Some(old) = review.before.object(&workload.key).filter(|old| runs_several_pods(review.before, old)) {
+        // An autoscaler may never have been reviewed, so it does not cover a step to several replicas.
+        let had_several = |old: &Object| {
+            has_several_replicas(old) || !has_several_replicas(workload) && runs_several_pods(review.before, old)
+        };
+        if let Some(old) = review.before.object(&workload.key).filter(|old| had_several(old)) {
             let known = written_claims(pod_template(old.value()));
             claims.retain(|claim| !known.contains(claim));
             let known = data_paths(pod_template(old.value()));
@@ -51,6 +58,44 @@ pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
         hazards.extend(paths.into_iter().map(|path| host_path_hazard(review, workload, path)));
     }
     hazards
+}
+
+/// Returns the hazards of a new workload whose PVCs are still written by one that is missing from the same manifests.
+fn rename_hazards(review: &Review, workload: &Object, claims: &[&str]) -> Vec<Hazard> {
+    let Some(set) = workload.meta.annotations.get(APPLY_SET) else { return Vec::new() };
+    let is_service = workload.meta.labels.get(PROJECT_LABEL).is_some();
+    if claims.is_empty() || is_service || is_at_zero(workload) || review.before.object(&workload.key).is_some() {
+        return Vec::new();
+    }
+
+    let namespace = workload.key.namespace();
+    let mut hazards = Vec::new();
+    for (kind, resource) in &WORKLOADS {
+        for old in review.after.objects(resource, Some(namespace)) {
+            let is_left_running = old.meta.annotations.get(APPLY_SET) == Some(set)
+                && old.meta.controller().is_none()
+                && !old.meta.is_terminating()
+                && !is_at_zero(old)
+                && review.requests.iter().all(|request| request.target.key() != old.key);
+            if !is_left_running {
+                continue;
+            }
+
+            let (name, label) = (workload.key.name(), format!("{}/{}", kind.to_lowercase(), old.key.name()));
+            for claim in written_claims(pod_template(old.value())).into_iter().filter(|it| claims.contains(it)) {
+                let effect = format!("let both {name} and {label} write to the PVC {claim}, which corrupts a database");
+                let fix = format!("{label} is missing from the files but still runs; pass --prune to delete it");
+                let key = Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim);
+                let hidden_effect = "let several pods write to one volume";
+                hazards.push(review.hazard_to(&key, HazardKind::SecondWriter, effect, Some(fix), hidden_effect));
+            }
+        }
+    }
+    hazards
+}
+
+fn is_at_zero(workload: &Object) -> bool {
+    find_number(workload.value(), "spec.replicas") == Some(0)
 }
 
 fn hazard(review: &Review, workload: &Object, claim: &str) -> Hazard {
@@ -99,15 +144,18 @@ fn runs_several_pods(view: &View, workload: &Object) -> bool {
         return has_surge(workload.value());
     }
 
-    let before_stop = workload.meta.annotations.get(STOPPED).and_then(|replicas| replicas.parse::<u32>().ok());
     let scales_out = |autoscaler: &Object| {
         target_of(autoscaler).as_ref() == Some(&workload.key)
             && find_number(autoscaler.value(), "spec.maxReplicas") > Some(1)
     };
 
-    find_number(workload.value(), "spec.replicas") > Some(1)
-        || before_stop > Some(1)
+    has_several_replicas(workload)
         || view.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(workload.key.namespace())).any(|it| scales_out(it))
+}
+
+fn has_several_replicas(workload: &Object) -> bool {
+    let before_stop = workload.meta.annotations.get(STOPPED).and_then(|replicas| replicas.parse::<u32>().ok());
+    find_number(workload.value(), "spec.replicas") > Some(1) || before_stop > Some(1)
 }
 
 #[cfg(test)]
@@ -180,9 +228,12 @@ mod tests {
 
     /// Returns whether a request is refused after these earlier ones.
     fn is_refused(earlier: &[Request], request: Request) -> bool {
+        are_refused(earlier, &[request])
+    }
+
+    fn are_refused(earlier: &[Request], requests: &[Request]) -> bool {
         let class = create::<StorageClass>("", "local", json!({"provisioner": LOCAL_PROVISIONER}));
         let before = commit(&commit(&cluster(), &[class]), earlier);
-        let requests = &[request];
         let after = &commit(&before, requests);
 
         let review = Review { before: &before, after, requests, now: Timestamp::UNIX_EPOCH, may_read: &|_| true };
@@ -262,7 +313,24 @@ mod tests {
         for (name, max, expected) in [("db", 3, true), ("db", 1, false), ("web", 3, false)] {
             assert_eq!(is_refused(&[claim(|_| ()), database(1)], autoscaler(name, max)), expected, "{name} {max}");
         }
-        assert!(!is_refused(&[claim(|_| ()), database(1), autoscaler("db", 3)], scale(2)));
+        assert!(is_refused(&[claim(|_| ()), database(1), autoscaler("db", 3)], scale(2)));
+        assert!(!is_refused(&[claim(|_| ()), database(1), autoscaler("db", 3)], scale(1)));
+        assert!(!is_refused(&[claim(|_| ()), database(2), autoscaler("db", 3)], scale(3)));
+    }
+
+    #[test]
+    fn a_renamed_workload_does_not_run_beside_the_old_one() {
+        let member = |name: &str, set: &str, replicas: u32| {
+            let RequestAction::Create { mut object } = database(replicas).action else { unreachable!() };
+            object["metadata"]["annotations"][APPLY_SET] = json!(set);
+            create::<Deployment>("default", name, object)
+        };
+
+        for (set, replicas, expected) in [("a", 1, true), ("a", 0, false), ("b", 1, false)] {
+            let earlier = [claim(|_| ()), member("db", set, replicas)];
+            assert_eq!(is_refused(&earlier, member("pg", "a", 1)), expected, "{set} {replicas}");
+        }
+        assert!(!are_refused(&[claim(|_| ()), member("db", "a", 1)], &[scale(1), member("pg", "a", 1)]));
     }
 
     #[test]

@@ -86,6 +86,28 @@ fn a_path_that_is_served_with_fewer_rules_is_found() {
 }
 
 #[test]
+fn a_route_keeps_its_rules_when_its_host_changes() {
+    for (change, host, service, expected) in [
+        ("web /", None, "web", "*/: an allow list"),
+        ("web /", Some("b.test"), "web", "b.test/: an allow list"),
+        ("web / ALLOW", None, "web", ""),
+        ("web / ALLOW", Some("b.test"), "web", ""),
+        ("web /", Some("b.test"), "blog", ""),
+        ("blog /", Some("b.test"), "blog", ""),
+    ] {
+        let mut cluster = Cluster::new();
+        commit(&mut cluster, writes("web / ALLOW"));
+
+        let mut changed = writes(change);
+        let rule = &mut changed[0].1.as_mut().unwrap()["spec"]["rules"][0];
+        rule["http"]["paths"][0]["backend"]["service"]["name"] = json!(service);
+        rule["host"] = json!(host);
+        rule.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        assert_eq!(opened(&mut cluster, changed), expected, "{change} {host:?} {service}");
+    }
+}
+
+#[test]
 fn a_rollback_keeps_the_live_rules() {
     for (live, rollback, expected) in [
         ("web / ALLOW", "web /", "web / ALLOW"),
