@@ -236,15 +236,11 @@ impl<'a> Transactions<'a> {
         }
 
         let ReleaseOrder { project, namespace, .. } = order;
-        // The reply's reason and status code are the same for a missing permission and for an exceeded quota.
-        let hint = if why.contains("cannot create resource") {
-            format!("nothing was changed; `plan` and `apply` need the role `edit` in the namespace {namespace}")
-        } else {
-            format!(
-                "nothing was changed; to continue without releases, run \
-                 `copepod delete releases -l {RELEASE_OF}={project} -n {namespace}`"
-            )
-        };
+        let hint = format!(
+            "nothing was changed; a release needs the role `edit` in the namespace {namespace}, and room in its quotas. \
+             A project that has outgrown releases can give up its history with `copepod delete releases -l \
+             {RELEASE_OF}={project} -n {namespace}`"
+        );
 
         let project = history.shown_name();
         Err(CliError::new(format!("a rollback of {project} would skip this apply, which cannot be a release: {why}"))
