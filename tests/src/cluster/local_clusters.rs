@@ -73,6 +73,7 @@ other run_pod
 mkfifo never
 echo 'read line <> never' > dns
 sh dns /run/copepod/dns.sock &
+until pgrep -f '^sh dns'; do sleep 0.1; done
 
 state() {
     pgrep -f "^sh dns|/${COPEPOD_LAB}b/"
