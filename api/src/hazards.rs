@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterLevel, Status, StatusResult, percent_encoding};
+use crate::{Status, StatusResult, percent_encoding};
 
 /// The reason of a refusal whose details list hazards.
 pub const HAZARDS_NOT_ACCEPTED: &str = "HazardsNotAccepted";
@@ -160,9 +160,9 @@ impl Acceptance {
         // Only a client that cannot read the details prints this message.
         let effects: Vec<&str> = open.iter().map(|hazard| hazard.effect.as_str()).collect();
         let message = format!(
-            "nothing was changed, because this would: {}. To accept that, use a copepod client newer than {}",
+            "nothing was changed, because this would: {}. To accept that, use a copepod client of version {} or later",
             effects.join("; "),
-            ClusterLevel::PREVIOUS_RELEASE
+            env!("CARGO_PKG_VERSION")
         );
 
         let mut status = Status::new(422, HAZARDS_NOT_ACCEPTED, message);

@@ -8,6 +8,7 @@ pub(crate) mod list_options;
 pub(crate) mod node_leases;
 pub(crate) mod page_offset;
 pub(crate) mod read;
+pub(crate) mod review;
 pub(crate) mod selection;
 pub(crate) mod shape;
 pub(crate) mod watch;

@@ -10,7 +10,6 @@ pub(crate) mod past_objects;
 mod relay;
 mod releases;
 mod request;
-pub(crate) mod review;
 mod usage;
 
 use std::sync::Arc;
@@ -49,7 +48,7 @@ use crate::{
     audit::AuditNotes,
     flow_control::permits::LARGE_WAIT_MAX,
     frontend::ApiFrontend,
-    objects::{read, write},
+    objects::{read, review, write},
     requests::{
         leader_forwarding::{self, ForwardOutcome, LeaderRequest},
         negotiation::Encoding,
@@ -222,7 +221,7 @@ async fn submit(
     shows_fields: bool,
 ) -> StatusResult<Vec<ApplyResult>> {
     let targets: Vec<(RequestTarget, bool)> =
-        requests.iter().map(|it| (it.target.clone(), request::is_deletion(it))).collect();
+        requests.iter().map(|it| (it.target.clone(), review::is_deletion(it))).collect();
     let replies = if requests.is_empty() { Vec::new() } else { write::submit(&*front.store, requests).await? };
     let mut results = Vec::with_capacity(targets.len());
     let has_routes = targets.iter().any(|(target, _)| access_changes::is_route(&target.key()));

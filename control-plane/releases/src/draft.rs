@@ -6,7 +6,7 @@ use copepod_api::{
     CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, RELEASE_CONFLICT, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
+        MIGRATION, RELEASE_CONFLICT, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
         content::ReleaseContent, is_record,
     },
     resource::JOBS,
@@ -275,10 +275,4 @@ pub(crate) fn member(target: &RequestTarget, manifest: Value) -> Member {
         ..ReleasedObject::default()
     };
     (object, manifest)
-}
-
-/// Nothing if its content is lost: that must not keep the next release out.
-pub(crate) fn members_of(view: &View, release: &Release) -> Vec<Member> {
-    let manifests = crate::content(view, release).map(|content| content.manifests).unwrap_or_default();
-    release.spec.objects.iter().cloned().zip(manifests).collect()
 }

@@ -17,7 +17,7 @@ use copepod_gateways::access_changes::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{config_data, draft::members_of, label, ownership::is_own_apply, snapshot};
+use crate::{config_data, label, members_of, ownership::is_own_apply, snapshot};
 
 /// Changes or drops requests of a rollback. Returns the line that reports what is kept.
 pub fn keep(view: &View, namespace: &str, requests: &mut Vec<Request>) -> Option<String> {

@@ -102,3 +102,10 @@ pub fn content(view: &View, release: &Release) -> StatusResult<ReleaseContent> {
     let parts = release.spec.content.iter().map(part).collect::<StatusResult<_>>()?;
     ReleaseContent::from_secrets(parts).map_err(|why| lost(&why))
 }
+
+/// Returns the objects of a release with their manifests. It has none if its content is lost, which must not keep the
+/// next release out.
+fn members_of(view: &View, release: &Release) -> Vec<steps::Member> {
+    let manifests = content(view, release).map(|content| content.manifests).unwrap_or_default();
+    release.spec.objects.iter().cloned().zip(manifests).collect()
+}

@@ -9,7 +9,7 @@ use copepod_api::{Key, json::list, releases::ReleaseCause};
 use copepod_store::View;
 use serde_json::{Map, Value};
 
-use crate::{ReleaseDraft, draft::members_of, is_restorable, snapshot};
+use crate::{ReleaseDraft, is_restorable, members_of, snapshot};
 
 /// The fields that identify an item of a list. The first one that an item has counts.
 const ITEM_KEYS: [&str; 6] = ["mountPath", "containerPort", "port", "ip", "topologyKey", "name"];

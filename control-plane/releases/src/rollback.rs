@@ -23,8 +23,8 @@ use serde_json::Value;
 
 use crate::{
     ReleaseDraft,
-    draft::{carry_over, members_of},
-    holds_data, images, is_restorable, kept_access, label,
+    draft::carry_over,
+    holds_data, images, is_restorable, kept_access, label, members_of,
     ownership::{ProjectMarks, other_user_among},
     pins::{self, UnlistedDigest},
     steps::{self, Member},

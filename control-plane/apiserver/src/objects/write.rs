@@ -22,7 +22,7 @@ use crate::{
     audit,
     auth::authorization,
     frontend::ApiFrontend,
-    objects::{list, list_options, read, selection::Selection, shape},
+    objects::{list, list_options, read, review, selection::Selection, shape},
     requests::{
         body::{self, DecodedBody},
         leader_forwarding::{self, LeaderRequest},
@@ -31,7 +31,6 @@ use crate::{
         request_info::RequestInfo,
         response, users,
     },
-    transactions::review,
 };
 
 /// The number of objects of a collection that are deleted in one transaction.

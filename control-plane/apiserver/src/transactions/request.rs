@@ -16,6 +16,7 @@ use copepod_store::View;
 use serde::Deserialize;
 
 use super::releases;
+pub(super) use crate::auth::object_access::{access_to, may_read};
 use crate::{audit::AuditNotes, auth::authorization::Authorizer, extensions::aggregation::ApiServiceRegistrations};
 
 #[derive(Deserialize)]
@@ -76,22 +77,6 @@ impl ClientTxn {
         check_foreign_writes(&all.foreign)?;
         Ok(all)
     }
-}
-
-pub fn is_deletion(request: &Request) -> bool {
-    matches!(request.action, RequestAction::Delete { .. })
-}
-
-/// As the path of an ordinary request for this object would give it.
-pub fn access_to<'a>(key: &'a Key, verb: &'a str) -> RequestAttributes<'a> {
-    let namespace = if key.resource == NAMESPACES { key.name() } else { key.namespace() };
-    let (group, resource) = (&*key.resource.group, &*key.resource.plural);
-    RequestAttributes { verb, group, resource, namespace, name: key.name(), ..RequestAttributes::default() }
-}
-
-pub fn may_read(authorizer: &Authorizer, user: &User, object: RequestAttributes<'_>) -> bool {
-    let may = |verb| authorizer.decide(user, &AccessRequest::Object(RequestAttributes { verb, ..object })).is_allowed;
-    may("get") || may("list")
 }
 
 pub fn authorize_all(requests: &mut [Request], authorizer: &Authorizer) -> StatusResult<()> {

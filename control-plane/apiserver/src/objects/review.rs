@@ -6,22 +6,22 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Request, RequestAction, Resource, StatusResult, Timestamp,
+    Key, Request, RequestAction, Resource, Status, StatusResult, Timestamp,
     hazards::{Acceptance, Hazard, HazardId},
     json::text_at,
     resource::{CONFIG_MAPS, EVENTS, PODS, SECRETS},
     transactions::ApplyResult,
 };
+use copepod_base::task;
 use copepod_registry::REQUESTS_MAX;
 
-use super::{
-    blocking,
-    request::{access_to, is_deletion, may_read},
-};
+use super::{read, write};
 use crate::{
-    auth::authorization::Authorizer,
+    auth::{
+        authorization::Authorizer,
+        object_access::{access_to, may_read},
+    },
     frontend::ApiFrontend,
-    objects::{read, write},
 };
 
 /// No rule concerns writes to these, unless they are deletions. So they are spared the review.
@@ -70,6 +70,10 @@ pub async fn after_dry_run(
     Ok(hazards.into_iter().map(|hazard| hazard.id).collect())
 }
 
+pub fn is_deletion(request: &Request) -> bool {
+    matches!(request.action, RequestAction::Delete { .. })
+}
+
 fn may_have_hazards(request: &Request) -> bool {
     ["", "scale"].contains(&&*request.target.subresource)
         && (is_deletion(request) || !HARMLESS_RESOURCES.contains(&request.target.resource))
@@ -85,7 +89,7 @@ async fn find(
 
     // A review may run the controllers, and continues after its client has disconnected. So it keeps its turn to the end.
     let turn = front.reviews.take(&requests[0].user).await?;
-    blocking(move || {
+    task::blocking("review", move || {
         let _turn = turn;
         for request in &mut requests {
             // A dry run would leave the copy as it is.
@@ -98,7 +102,8 @@ async fn find(
         }
 
         let is_readable = |key: &Key| may_read(&authorizer, &requests[0].user, access_to(key, "get"));
-        Ok(review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable))
+        review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable)
     })
     .await
+    .map_err(Status::internal)
 }
