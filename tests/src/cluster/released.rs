@@ -32,6 +32,7 @@ use std::{
     time::Duration,
 };
 
+use copepod_api::template_pins::inlined;
 use serde_json::{Value, json};
 
 use super::harness::{LAB, LabCluster, beside_program, busybox_root, program, run, string, text, within};
@@ -396,10 +397,13 @@ fn assert_restored_the_file_of_the_project(directory: &Path) {
 /// The user's token is valid, its permissions are the same, and applying the Compose project again restarts nothing.
 /// `unchanged` are the objects that do not even gain an annotation or a default of a later release.
 fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, unchanged: &[&str]) {
+    // A digest may move from the image to an annotation, which restarts nothing.
     let templates = || {
         let workloads = server.get("deployments,jobs -n shop");
         let workloads = workloads["items"].as_array().expect("a list").iter();
-        Vec::from_iter(workloads.map(|it| (it["metadata"]["uid"].clone(), it["spec"]["template"].clone())))
+        Vec::from_iter(
+            workloads.map(|it| (it["metadata"]["uid"].clone(), inlined(&it["spec"]["template"]).into_owned())),
+        )
     };
     let before = templates();
 

@@ -72,13 +72,13 @@ fn the_volume_of_an_image_outlives_pods_and_releases() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("compose.yaml");
     let root = busybox_root().display().to_string();
-    let release = |image: &str, keys: &str| {
+    let release = |image: &str, keys: &str, flags: &[&str]| {
         cluster.ok(&["image", "build", image, "--directory", &root, "--volume", "/data"]);
         let command = format!("[/bin/sh, -c, 'echo {image} >> /data/runs; cat /data/runs; sleep 600']");
         let service =
             format!("{{image: '{image}', command: {command}, read_only: true, stop_grace_period: 0s, {keys}}}");
         fs::write(&file, format!("name: shop\nservices: {{db: {service}}}")).expect("written");
-        cluster.ok(&["apply", "-f", &file.display().to_string()]);
+        cluster.ok(&[&["apply", "-f", &file.display().to_string()], flags].concat());
     };
     let until_runs = |expected: &str| {
         cluster.until(expected, || {
@@ -86,14 +86,15 @@ fn the_volume_of_an_image_outlives_pods_and_releases() {
             String::from_utf8_lossy(&log).split_whitespace().eq(expected.split(' '))
         });
     };
-    release("copepod.local/db:1", "");
+    release("copepod.local/db:1", "", &[]);
     until_runs("copepod.local/db:1");
-    release("copepod.local/db:2", "");
+    release("copepod.local/db:2", "", &[]);
     until_runs("copepod.local/db:1 copepod.local/db:2");
     assert_eq!(cluster.items(&["pvc"]).len(), 1);
 
     // Two pods at once must not share it.
-    release("copepod.local/db:3", "deploy: {update_config: {order: start-first}}");
+    let detached = ["--accept", "detaches-data:default/shop-db-data-84af"];
+    release("copepod.local/db:3", "deploy: {update_config: {order: start-first}}", &detached);
     until_runs("copepod.local/db:3");
     cluster
         .until("the pod warns", || cluster.items(&["events"]).iter().any(|event| event["reason"] == "VolumeNotKept"));
