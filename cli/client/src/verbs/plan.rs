@@ -25,7 +25,7 @@ use crate::{
         self, ApplyOptions, gather, secret_fields, seed,
         send::{CheckedParts, Transactions, forecast, kinds_of, one_by_one, print_warnings},
     },
-    error::{CliResult, refused},
+    error::{CliResult, ErrorContext, refused},
     manifests::{self, refusal_of, sources::ManifestSources},
     output::{list, plain, text},
     volumes::volume_moves,
@@ -122,8 +122,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         files.print();
     }
     set_field(&mut forecast, ["hazards"], json!(client.consent().unaccepted()));
-    print(&plan, &cluster, forecast, &kinds, files.would_change());
-    Ok(())
+    print(&plan, &cluster, forecast, &kinds, files.would_change())
 }
 
 fn print(
@@ -132,18 +131,20 @@ fn print(
     mut forecast: Value,
     kinds: &[&'static Kind],
     changes_files: bool,
-) {
+) -> CliResult {
     if plan.output.is_some() {
         set_field(&mut forecast, ["cluster"], cluster.name_or_address().into());
         println!("{forecast:#}");
     } else {
-        let lines = forecast::lines(&ForecastReply::deserialize(&forecast).unwrap_or_default(), kinds);
+        let reply = ForecastReply::deserialize(&forecast).context("the server's forecast")?;
+        let lines = forecast::lines(&reply, kinds);
         lines.iter().for_each(|line| println!("{line}"));
         if lines.is_empty() && !changes_files {
             println!("nothing would change");
         }
         node_loss::warnings(&forecast).iter().for_each(|warning| eprintln!("warning: {warning}"));
     }
+    Ok(())
 }
 
 async fn plan_loss(plan: &PlanArgs, client: &Client, node: &str) -> CliResult {
@@ -203,7 +204,7 @@ async fn plan_drain(plan: &PlanArgs, client: &Client, cluster: &ClusterIdentity)
             println!("pod {}/{} would be evicted", text(&pod["namespace"]), text(&pod["name"]));
         }
     }
-    print(plan, cluster, forecast, &[], false);
+    print(plan, cluster, forecast, &[], false)?;
     if plan.output.is_none() {
         drain.check_lines().iter().for_each(|line| println!("{line}"));
     }
