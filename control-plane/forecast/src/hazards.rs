@@ -20,7 +20,7 @@ use copepod_store::View;
 use crate::{drains::remove_webhooks, fork::Fork};
 
 #[rustfmt::skip]
-const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
+const RULES: &[fn(&WriteReview) -> Vec<Hazard>] = &[
     // Data.
     deletes_data::find,
     detaches_data::find,
@@ -36,7 +36,7 @@ const RULES: &[fn(&Review) -> Vec<Hazard>] = &[
 ];
 
 /// What a rule sees of a write.
-pub struct Review<'a> {
+pub struct WriteReview<'a> {
     pub before: &'a View,
     /// With all requests applied. No controller has run.
     pub after: &'a View,
@@ -47,7 +47,7 @@ pub struct Review<'a> {
     pub may_read: &'a dyn Fn(&Key) -> bool,
 }
 
-impl Review<'_> {
+impl WriteReview<'_> {
     /// Returns the hazards that all rules find, each ID once.
     pub fn hazards(&self) -> Vec<Hazard> {
         let mut ids = BTreeSet::new();
@@ -94,7 +94,7 @@ pub fn review_changes(
     let changes: Vec<Request> = requests.iter().filter(|it| !unchanged.contains(&it.target.key())).cloned().collect();
     let after = fork_with(view, &changes, now, &mut dice(view)).view;
 
-    Review { before: view, after: &after, requests, now, may_read }.hazards()
+    WriteReview { before: view, after: &after, requests, now, may_read }.hazards()
 }
 
 /// Returns a fork with the requests committed.

@@ -23,7 +23,7 @@ use copepod_api::{
 use copepod_releases::holds_data;
 use copepod_store::View;
 
-use super::Review;
+use super::WriteReview;
 use crate::fork::{Fork, PlayLimit};
 
 /// The number of steps that controllers and nodes may take. A limit in time would let a busy server refuse a write.
@@ -31,12 +31,12 @@ const STEPS_MAX: usize = 50_000;
 
 const HIDDEN_EFFECT: &str = "delete the files of volumes that you may not read";
 
-pub fn find(review: &Review) -> Vec<Hazard> {
+pub fn find(review: &WriteReview) -> Vec<Hazard> {
     find_within(review, STEPS_MAX)
 }
 
-fn find_within(review: &Review, steps_max: usize) -> Vec<Hazard> {
-    let Review { before, after, requests, .. } = *review;
+fn find_within(review: &WriteReview, steps_max: usize) -> Vec<Hazard> {
+    let WriteReview { before, after, requests, .. } = *review;
     if before.count(&PERSISTENT_VOLUMES) == 0 {
         return Vec::new();
     }
@@ -52,7 +52,7 @@ fn find_within(review: &Review, steps_max: usize) -> Vec<Hazard> {
     let mut settled = None;
     if !indirect.is_empty() {
         let (view, is_complete) =
-            Review { requests: &indirect, ..*review }.with_fork(|fork| settle(fork, &indirect, steps_max));
+            WriteReview { requests: &indirect, ..*review }.with_fork(|fork| settle(fork, &indirect, steps_max));
         hazards.extend(indirect.iter().filter(|_| !is_complete).map(unchecked));
         settled = Some(view);
     }
@@ -85,7 +85,7 @@ fn find_within(review: &Review, steps_max: usize) -> Vec<Hazard> {
     hazards
 }
 
-fn of_claim(review: &Review, claim: &Key, volume: &TypedObject<PersistentVolume>) -> Hazard {
+fn of_claim(review: &WriteReview, claim: &Key, volume: &TypedObject<PersistentVolume>) -> Hazard {
     let mut effect = format!("delete the files of the PVC {}/{}", claim.namespace(), claim.name());
     if volume.spec.as_ref().and_then(persistent_volumes::local).is_some() {
         effect += " (its node keeps them for a day if it has room)";
@@ -95,7 +95,7 @@ fn of_claim(review: &Review, claim: &Key, volume: &TypedObject<PersistentVolume>
     review.hazard_to(claim, HazardKind::DeletesData, effect, Some(fix), HIDDEN_EFFECT)
 }
 
-fn of_namespace(review: &Review, namespace: &str, claims: &[Key]) -> Hazard {
+fn of_namespace(review: &WriteReview, namespace: &str, claims: &[Key]) -> Hazard {
     let mut effect = format!("{HIDDEN_EFFECT} in the namespace {namespace}");
     if claims.iter().all(review.may_read) {
         let names: BTreeSet<&str> = claims.iter().map(Key::name).collect();
@@ -136,7 +136,7 @@ fn settle(fork: &mut Fork, requests: &[Request], steps_max: usize) -> (View, boo
 ///
 /// A StatefulSet's retention policy states what scaling or deleting it does, so that needs no consent. A stop, a prune
 /// and an undo do not ask for either.
-fn may_delete_indirectly(review: &Review, request: &Request) -> bool {
+fn may_delete_indirectly(review: &WriteReview, request: &Request) -> bool {
     let key = request.target.key();
     let Some(old) = review.before.object(&key) else { return false };
     let purpose = &request.options.purpose;
@@ -236,7 +236,7 @@ pub(super) mod tests {
     }
 
     fn create<T: TypedResource>(name: &str, mut object: Value) -> Request {
-        object["metadata"] = json!({"name": name.rsplit('/').next()});
+        copepod_api::json::set(&mut object, "metadata", json!({"name": name.rsplit('/').next()}));
         request::<T>(name, RequestAction::Create { object })
     }
 
@@ -316,7 +316,7 @@ pub(super) mod tests {
         let view = shop("Delete");
         let requests = [with_purpose(delete::<StatefulSet>("shop/db"), TxnPurpose::Apply("".into()))];
         let now = Timestamp::UNIX_EPOCH;
-        let review = Review { before: &view, after: &view, requests: &requests, now, may_read: &|_| true };
+        let review = WriteReview { before: &view, after: &view, requests: &requests, now, may_read: &|_| true };
 
         let found = find_within(&review, 0);
         assert_eq!(Vec::from_iter(found.iter().map(|hazard| hazard.id.as_str())), ["unchecked:shop"]);

@@ -20,7 +20,7 @@ use copepod_api::{
 use copepod_releases::replacements::running_sets;
 use serde_json::Value;
 
-use super::Review;
+use super::WriteReview;
 
 /// The workloads that continue. A Job does not, and every release may bring a new one.
 const WORKLOADS: [Resource; 4] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS];
@@ -37,14 +37,14 @@ struct ClaimMount<'a> {
 
 /// A workload that the requests create or change.
 struct WorkloadWrite<'a> {
-    review: &'a Review<'a>,
+    review: &'a WriteReview<'a>,
     /// As it is after the requests.
     workload: &'a Object,
     /// The objects of all requests, if they apply the files of a project.
     applied: Option<&'a BTreeSet<Key>>,
 }
 
-pub fn find(review: &Review) -> Vec<Hazard> {
+pub fn find(review: &WriteReview) -> Vec<Hazard> {
     let mut all_keys = None;
     let mut hazards = Vec::new();
     for request in review.requests.iter().filter(|request| WORKLOADS.contains(&request.target.resource)) {
@@ -143,7 +143,7 @@ impl<'a> WorkloadWrite<'a> {
     /// Returns the mounts that the workload has had so far. A new workload may be another one with a new name, so the
     /// second list has the mounts of all that are deleted or left behind.
     fn previous_mounts(&self) -> (Vec<ClaimMount<'a>>, Vec<ClaimMount<'a>>) {
-        let Review { before, after, .. } = *self.review;
+        let WriteReview { before, after, .. } = *self.review;
         let (mut own, mut others) = (Vec::new(), Vec::new());
         if let Some(stored) = before.object(&self.workload.key) {
             own.extend(running_sets(before, stored).flat_map(claim_mounts));
@@ -207,7 +207,7 @@ impl<'a> WorkloadWrite<'a> {
     /// Returns whether a service of a PVC's project stays, and already writes to a PVC at this path. An unused PVC is
     /// then left over from that service, and is not the data of a new one.
     fn has_successor(&self, claim: &Object, path: &str) -> bool {
-        let Review { before, after, .. } = *self.review;
+        let WriteReview { before, after, .. } = *self.review;
         let writes = |it: &Object| claim_mounts(it.value()).iter().any(|mount| mount.path == path && mount.is_writable);
         let stays = |it: &Object| !it.meta.is_terminating() && !self.is_left_behind(it) && writes(it);
 

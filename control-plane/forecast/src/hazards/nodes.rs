@@ -16,9 +16,9 @@ use copepod_api::{
 use copepod_controllers::nodes::drain::workload;
 use copepod_store::View;
 
-use super::Review;
+use super::WriteReview;
 
-pub fn of_deletions(review: &Review) -> Vec<Hazard> {
+pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
     if !review.requests.iter().any(|request| request.target.resource == NODES) {
         return Vec::new();
     }
@@ -66,7 +66,7 @@ fn served_only_by(view: &View, nodes: &BTreeSet<&str>) -> BTreeSet<DrainedWorklo
 }
 
 /// Returns the hazard to a volume, if its files are on the node and somebody still wants them.
-fn stranded(review: &Review, volume: &Object, node: &str, fix: &str) -> Option<Hazard> {
+fn stranded(review: &WriteReview, volume: &Object, node: &str, fix: &str) -> Option<Hazard> {
     let spec = volume.decoded::<PersistentVolume>().ok()?.spec?;
     if volume.meta.is_terminating() || !is_stored_on(&spec, node) {
         return None;

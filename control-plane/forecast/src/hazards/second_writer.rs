@@ -18,7 +18,7 @@ use copepod_api::{
 use copepod_controllers::storage::local::writers::{has_surge, single_writer_claims, starts_first, written_claims};
 use copepod_store::View;
 
-use super::Review;
+use super::WriteReview;
 
 const WORKLOADS: [(&str, Resource); 5] = [
     ("Deployment", DEPLOYMENTS),
@@ -28,7 +28,7 @@ const WORKLOADS: [(&str, Resource); 5] = [
     ("ReplicationController", REPLICATION_CONTROLLERS),
 ];
 
-pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
+pub(super) fn hazards(review: &WriteReview) -> Vec<Hazard> {
     let keys: BTreeSet<Key> =
         review.requests.iter().filter_map(|request| workload_of(review.after, request.target.key())).collect();
 
@@ -61,7 +61,7 @@ pub(super) fn hazards(review: &Review) -> Vec<Hazard> {
 }
 
 /// Returns the hazards of a new workload whose PVCs are still written by one that is missing from the same manifests.
-fn rename_hazards(review: &Review, workload: &Object, claims: &[&str]) -> Vec<Hazard> {
+fn rename_hazards(review: &WriteReview, workload: &Object, claims: &[&str]) -> Vec<Hazard> {
     let Some(set) = workload.meta.annotations.get(APPLY_SET) else { return Vec::new() };
     let is_service = workload.meta.labels.get(PROJECT_LABEL).is_some();
     if claims.is_empty() || is_service || is_at_zero(workload) || review.before.object(&workload.key).is_some() {
@@ -98,7 +98,7 @@ fn is_at_zero(workload: &Object) -> bool {
     find_number(workload.value(), "spec.replicas") == Some(0)
 }
 
-fn hazard(review: &Review, workload: &Object, claim: &str) -> Hazard {
+fn hazard(review: &WriteReview, workload: &Object, claim: &str) -> Hazard {
     let kind = text_at(workload.value(), "kind").to_lowercase();
     let name = workload.key.name();
     let effect = format!("let several pods of {kind}/{name} write to the PVC {claim}, which corrupts a database");
@@ -111,7 +111,7 @@ fn hazard(review: &Review, workload: &Object, claim: &str) -> Hazard {
     review.hazard_to(&key, HazardKind::SecondWriter, effect, Some(fix), "let several pods write to one volume")
 }
 
-fn host_path_hazard(review: &Review, workload: &Object, path: &str) -> Hazard {
+fn host_path_hazard(review: &WriteReview, workload: &Object, path: &str) -> Hazard {
     let namespace = workload.key.namespace();
     if !(review.may_read)(&workload.key) {
         let effect = format!("let several pods write to one volume in the namespace {namespace}");
@@ -236,7 +236,7 @@ mod tests {
         let before = commit(&commit(&cluster(), &[class]), earlier);
         let after = &commit(&before, requests);
 
-        let review = Review { before: &before, after, requests, now: Timestamp::UNIX_EPOCH, may_read: &|_| true };
+        let review = WriteReview { before: &before, after, requests, now: Timestamp::UNIX_EPOCH, may_read: &|_| true };
         let found = hazards(&review);
         let ids = ["second-writer:default/data", "second-writer:default/db:/srv/db"];
         assert!(found.iter().all(|hazard| ids.contains(&hazard.id.as_str())), "{found:?}");

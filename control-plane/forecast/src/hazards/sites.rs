@@ -7,9 +7,9 @@ use copepod_api::{
 };
 use copepod_gateways::access_changes::{OpenedPath, has_same_paths, is_route, opened_paths};
 
-use super::Review;
+use super::WriteReview;
 
-pub(super) fn opened(review: &Review) -> Vec<Hazard> {
+pub(super) fn opened(review: &WriteReview) -> Vec<Hazard> {
     let requests = review.requests.iter().filter(|it| is_route(&it.target.key()) && !edits_only_rules(review, it));
     let routes = Vec::from_iter(requests.map(|request| request.target.key()));
     let mut paths = opened_paths(review.before, review.after, &routes);
@@ -23,7 +23,7 @@ pub(super) fn opened(review: &Review) -> Vec<Hazard> {
 
 /// Returns whether a request is an edit that leaves a route's paths alone. Then it specifies each rule that it removes,
 /// unlike a manifest, from which a rule can be missing by accident.
-fn edits_only_rules(review: &Review, request: &Request) -> bool {
+fn edits_only_rules(review: &WriteReview, request: &Request) -> bool {
     let is_edit = matches!(&request.action, RequestAction::Patch { patch } if !matches!(patch, Patch::Apply(_)));
     is_edit && !restores_earlier_state(request) && has_same_paths(review.before, review.after, &request.target.key())
 }
@@ -32,7 +32,7 @@ fn restores_earlier_state(request: &Request) -> bool {
     matches!(request.options.purpose, Some(TxnPurpose::Undo(_) | TxnPurpose::Rollback(_)))
 }
 
-fn hazard(review: &Review, path: OpenedPath) -> Hazard {
+fn hazard(review: &WriteReview, path: OpenedPath) -> Hazard {
     let OpenedPath { route, address, missing, previous_route } = path;
     if !(review.may_read)(&route) {
         let namespace = route.namespace();
