@@ -123,11 +123,9 @@ fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files()
     cluster.until("the pod waits for the restore", || why("pod/app").contains("has begun but not finished"));
     assert!(!volume.exists());
 
-    cluster.until("the same command completes it", || {
-        let output = cluster.try_run(&discard);
-        eprintln!("{}", text(&output));
-        output.status.success()
-    });
+    // The pod now mounts this volume together with one that is not restored.
+    let repeated = [&discard[..], &["--accept", "inconsistent-data:default/logs"]].concat();
+    cluster.until("the same command completes it", || cluster.try_run(&repeated).status.success());
     cluster.until_ready("app", 1);
     assert!(fs::read(volume.join("table")).expect("read") == table);
     assert!(!volume.join("newer").exists());
