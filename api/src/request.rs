@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Key, Object, Resource, Revision, hazards::HazardId, object::typed::resource_of};
+use crate::{Key, Object, Resource, Revision, object::typed::resource_of};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
@@ -176,9 +176,9 @@ pub struct WriteOptions {
     /// The apply only changes the variables of a project, so a stopped workload stays stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub changes_variables: bool,
-    /// The hazards that the write has, and that the user has accepted. The history lists them.
+    /// The IDs of the hazards that the write has, and that the user has accepted. The history lists them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub accepted: Vec<HazardId>,
+    pub accepted: Vec<String>,
 }
 
 /// Why a client sends several requests as one transaction.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Request, RequestAction, Resource, Status, StatusResult, Timestamp,
-    hazards::{Acceptance, Hazard, HazardId},
+    hazards::{Acceptance, Hazard},
     json::text_at,
     resource::{CONFIG_MAPS, EVENTS, PODS, SECRETS},
     transactions::ApplyResult,
@@ -43,7 +43,7 @@ pub async fn before_submit(front: &ApiFrontend, acceptance: &Acceptance, request
         return Err(refusal);
     }
 
-    requests[0].options.accepted = hazards.into_iter().map(|hazard| hazard.id).collect();
+    requests[0].options.accepted = hazards.into_iter().map(|hazard| hazard.id.to_string()).collect();
     Ok(())
 }
 
@@ -55,7 +55,7 @@ pub async fn after_dry_run(
     authorizer: Authorizer,
     requests: Vec<Request>,
     results: &[ApplyResult],
-) -> StatusResult<Vec<HazardId>> {
+) -> StatusResult<Vec<String>> {
     if !requests.iter().zip(results).any(|(request, result)| result.is_change() && may_have_hazards(request)) {
         return Ok(Vec::new());
     }
@@ -67,7 +67,7 @@ pub async fn after_dry_run(
 
     let hazards = find(front, authorizer, requests, unchanged).await?;
     acceptance.check(&hazards)?;
-    Ok(hazards.into_iter().map(|hazard| hazard.id).collect())
+    Ok(hazards.into_iter().map(|hazard| hazard.id.to_string()).collect())
 }
 
 pub fn is_deletion(request: &Request) -> bool {

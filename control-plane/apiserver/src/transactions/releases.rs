@@ -6,7 +6,6 @@ use copepod_access::AccessRequest;
 use copepod_api::{
     Key, Request, Status, StatusResult, Timestamp, User,
     config_copies::{ROLL_ON_CHANGE, label},
-    hazards::HazardId,
     releases::{NOT_RECORDED, RELEASE_CONFLICT, RELEASES, ReleaseOrder},
     request::refusals::{TXN_TOO_LARGE, failed_request, split_refusals},
     transactions::{AppliedChange, ApplyResult, StartedRelease},
@@ -67,7 +66,7 @@ pub async fn start(
     authorizer: Authorizer,
     (keys, results): (&[Key], &mut Vec<ApplyResult>),
     foreign: &mut Vec<(usize, ForeignWrite)>,
-    accepted: Vec<HazardId>,
+    accepted: Vec<String>,
     is_dry_run: bool,
 ) -> StatusResult<Option<StartedRelease>> {
     let jobs = draft.jobs(authorizer.view());
