@@ -214,8 +214,8 @@ async fn follow_cluster(
                 Err(_) => (),
             }
         }
-        // A level that is too low is converted by the leader.
-        if let Err(why) = running_build().check_level(level.max(ClusterLevel::OLDEST)) {
+        // The leader converts a level that is too low, and a server that is catching up sees the levels of the past.
+        if let Err(why) = running_build().check_level(level.max(running_build().oldest_level)) {
             return why;
         }
 
