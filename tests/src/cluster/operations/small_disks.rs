@@ -125,7 +125,7 @@ fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files()
 
     // The pod now mounts this volume together with one that is not restored.
     let repeated = [&discard[..], &["--accept", "inconsistent-data:default/logs"]].concat();
-    cluster.until("the same command completes it", || cluster.try_run(&repeated).status.success());
+    cluster.until("the repeated restore completes it", || cluster.try_run(&repeated).status.success());
     cluster.until_ready("app", 1);
     assert!(fs::read(volume.join("table")).expect("read") == table);
     assert!(!volume.join("newer").exists());
