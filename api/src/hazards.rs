@@ -33,6 +33,8 @@ pub enum HazardKind {
     StrandsData,
     LosesWrites,
     InconsistentData,
+    StillRuns,
+    DropsInput,
     LosesVariable,
     DeletesBackups,
     ReplacesCertificates,
@@ -160,9 +162,8 @@ impl Acceptance {
         // Only a client that cannot read the details prints this message.
         let effects: Vec<&str> = open.iter().map(|hazard| hazard.effect.as_str()).collect();
         let message = format!(
-            "nothing was changed, because this would: {}. To accept that, use a copepod client of version {} or later",
-            effects.join("; "),
-            env!("CARGO_PKG_VERSION")
+            "nothing was changed, because this would: {}. To accept that, use a copepod client of version 0.6.0 or later",
+            effects.join("; ")
         );
 
         let mut status = Status::new(422, HAZARDS_NOT_ACCEPTED, message);
