@@ -18,6 +18,7 @@ pub const SITE_PATH: &str = "/copepod/v1/site";
 #[serde(rename_all = "camelCase")]
 pub struct AcmeSetting {
     pub directory: String,
+    /// Empty if the account has no contact (`Gate::OptionalAcmeContact`).
     pub email: String,
     pub terms_agreed: bool,
     /// The CA certificates that verify the ACME server, instead of the system's.
@@ -37,6 +38,10 @@ impl AcmeSetting {
         let rest = self.directory.strip_prefix("https://").unwrap_or_default();
         if rest.is_empty() || rest.starts_with('/') || !rest.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(format!("the ACME directory {:?} must be a URL that starts with https://", self.directory));
+        }
+
+        if self.email.is_empty() {
+            return Ok(());
         }
 
         // A contact is a mailto URL with one address and no header fields (RFC 8555, section 7.3).
@@ -107,12 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_needs_an_https_url_and_one_email_address() {
+    fn a_setting_needs_an_https_url_and_at_most_one_email_address() {
+        assert!(is_valid("https://ca.test/dir", ""));
         assert!(is_valid("https://127.0.0.1:14000/dir", "Ada+tls@Shop.test"));
         for directory in ["", "http://ca.test/dir", "https://", "https:///dir", "https://ca.test/a b"] {
             assert!(!is_valid(directory, "ada@shop.test"), "{directory}");
         }
-        for email in ["", "y", "@shop.test", "ada@shop", "a@shop.test,b@shop.test", "mailto:ada@shop.test"] {
+        for email in ["y", "@shop.test", "ada@shop", "a@shop.test,b@shop.test", "mailto:ada@shop.test"] {
             assert!(!is_valid("https://ca.test/dir", email), "{email}");
         }
     }

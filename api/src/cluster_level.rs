@@ -66,6 +66,8 @@ impl ClusterLevel {
 /// A repository rule fails when a gate is no longer needed. Then delete the gate, and the code for the lower level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
+    /// `letsencrypt on` needs no email address. A leader of 0.5.0 would send the empty one to the CA.
+    OptionalAcmeContact,
     /// Programs no longer announce capabilities that every supported release has. Version 0.5.0 takes a missing
     /// flag for a missing capability, so the flags are still sent, but never read.
     ImpliedCapabilities,
@@ -77,11 +79,13 @@ pub enum Gate {
 }
 
 impl Gate {
-    pub const ALL: &[Gate] = &[Gate::ImpliedCapabilities, Gate::ReviewedDeletions, Gate::ReviewedMounts];
+    pub const ALL: &[Gate] =
+        &[Gate::OptionalAcmeContact, Gate::ImpliedCapabilities, Gate::ReviewedDeletions, Gate::ReviewedMounts];
 
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
+            Gate::OptionalAcmeContact => ClusterLevel(6),
             Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => ClusterLevel(6),
         }
     }

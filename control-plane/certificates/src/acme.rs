@@ -67,7 +67,7 @@ impl From<AcmeSetting> for AcmeSettings {
         AcmeSettings {
             directory: AcmeDirectory { url: stored.directory, dns_domains: Vec::new() },
             dns: None,
-            email: Some(stored.email),
+            email: Some(stored.email).filter(|email| !email.is_empty()),
             authority_pem: stored.ca_pem,
             external_account: None,
             profile: None,

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::{
-    Key, Status, StatusResult, Timestamp, TypedObject,
+    Gate, Key, Status, StatusResult, Timestamp, TypedObject,
     acme::{AcmeSetting, AcmeStatus},
     k8s_openapi::api::networking::v1::Ingress,
     resource::{INGRESSES, NAMESPACES},
@@ -111,6 +111,9 @@ fn check(view: &View, setting: &AcmeSetting) -> Result<(), String> {
 
     if !setting.terms_agreed {
         return Err("the CA requires you to agree to its terms of service".to_owned());
+    }
+    if setting.email.is_empty() {
+        view.level().require(Gate::OptionalAcmeContact, "an ACME account without an email address")?;
     }
     setting.check()?;
     AcmeSettings::from(setting.clone()).check()

@@ -26,10 +26,10 @@ use crate::{
 #[derive(Subcommand)]
 pub enum LetsEncryptCommand {
     /// Enable trusted certificates for all new and existing sites
-    #[command(after_help = "Examples:\n  copepod letsencrypt on admin@example.org --agree-tos")]
+    #[command(after_help = "Examples:\n  copepod letsencrypt on --agree-tos")]
     On {
-        /// Contact email address for the ACME account
-        email: String,
+        /// Contact email address for the ACME account, which Let's Encrypt does not need
+        email: Option<String>,
         /// Accept the CA's terms of service without prompting
         #[arg(long)]
         agree_tos: bool,
@@ -54,7 +54,7 @@ pub enum LetsEncryptCommand {
 pub async fn run(client: &Client, command: LetsEncryptCommand) -> CliResult {
     match command {
         LetsEncryptCommand::On { email, agree_tos, directory, ca_file, yes } => {
-            let setting = read_setting(&email, directory.as_deref(), ca_file.as_deref())?;
+            let setting = read_setting(email.as_deref().unwrap_or_default(), directory.as_deref(), ca_file.as_deref())?;
             if yes {
                 client.consent().imply(&[HazardKind::ReplacesCertificates]);
             }
