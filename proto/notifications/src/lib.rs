@@ -23,7 +23,7 @@ use lettre::{
     message::{Mailbox, Mailboxes, header::ContentType},
     transport::smtp::authentication::Credentials,
 };
-use url::Url;
+use url::{Position, Url};
 
 use crate::mail_server::{MailServer, SmtpEncryption};
 #[cfg(target_os = "linux")]
@@ -31,6 +31,9 @@ pub use crate::{failure::NotificationFailure, sending::send};
 
 /// For a whole HTTP request, and for each step of SMTP.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each of these characters ends the host of a URL, and generated passwords often contain one.
+const LOGIN_ADVICE: &str = "in a user name or password, write / as %2F, ? as %3F and # as %23";
 
 /// Says what is wrong with the settings of a receiver, without sending anything.
 pub fn check_receiver(receiver: &AlertReceiver) -> Result<(), String> {
@@ -60,7 +63,10 @@ fn trust(receiver: &AlertReceiver) -> Result<ServerTrust, String> {
 
 /// The URL without its user and password, and those two.
 fn parse_url(receiver: &AlertReceiver, schemes: [&str; 2]) -> Result<(Url, Option<(String, String)>), String> {
-    let mut url = Url::parse(&receiver.url).map_err(|error| format!("invalid URL: {error}"))?;
+    let mut url = Url::parse(&receiver.url).map_err(|error| match receiver.url.contains('@') {
+        true => format!("invalid URL: {error}; {LOGIN_ADVICE}"),
+        false => format!("invalid URL: {error}"),
+    })?;
     if !schemes.contains(&url.scheme()) || url.host_str().is_none_or(str::is_empty) {
         return Err(format!("invalid URL: this format needs {}://HOST or {}://HOST", schemes[0], schemes[1]));
     }
@@ -95,6 +101,10 @@ fn http_request(receiver: &AlertReceiver, message: AlertMessage) -> Result<Reque
 
 fn mail(receiver: &AlertReceiver, message: AlertMessage) -> Result<(MailServer, Message), String> {
     let (url, login) = parse_url(receiver, ["smtp", "smtps"])?;
+    if url[Position::BeforePath..].contains('@') {
+        return Err(format!("invalid URL: {LOGIN_ADVICE}"));
+    }
+
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let (encryption, port) = match (url.scheme(), url.query()) {
         ("smtps", None) => (SmtpEncryption::Tls, 465),
@@ -121,4 +131,18 @@ fn mail(receiver: &AlertReceiver, message: AlertMessage) -> Result<(MailServer, 
         Message::builder().from(from).message_id(Some(id)).subject(message.title).header(ContentType::TEXT_PLAIN);
     let mail = to.into_iter().fold(mail, |mail, to| mail.to(to)).body(message.body);
     Ok((server, mail.map_err(|error| format!("invalid mail: {error}"))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_that_ends_the_host_is_explained_without_being_quoted() {
+        for url in ["smtp://KEY:Bab/cd@mail.test:587", "smtp://KEY:123/cd@mail.test", "smtps://KEY:#cd@mail.test"] {
+            let receiver = AlertReceiver { url: url.into(), format: ReceiverFormat::Mail, ..AlertReceiver::default() };
+            let error = destination(&receiver).unwrap_err();
+            assert!(error.contains("%2F") && !error.contains("cd"), "{url}: {error}");
+        }
+    }
 }
