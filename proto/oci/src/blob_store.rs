@@ -27,6 +27,8 @@ pub struct BlobStore {
     dir: Arc<PathBuf>,
     /// What images have to be for.
     pub platform: Platform,
+    /// What has that platform, for messages.
+    destination: &'static str,
     /// Whether a blob is synced before it gets its name.
     is_synced: bool,
 }
@@ -35,7 +37,8 @@ impl BlobStore {
     /// Opens the store in `dir`, and creates it if it does not exist.
     pub fn open(dir: &Path) -> Result<BlobStore, ImageError> {
         let dir = std::path::absolute(dir).map_err(ImageError::io(format!("the image store {}", dir.display())))?;
-        let store = BlobStore { dir: Arc::new(dir), platform: Platform::here(), is_synced: true };
+        let store =
+            BlobStore { dir: Arc::new(dir), platform: Platform::here(), destination: "this machine", is_synced: true };
         store.create_directories(&["", "blobs/sha256", "ingest"])?;
         Ok(store)
     }
@@ -50,7 +53,7 @@ impl BlobStore {
 
     /// The same store, for images that are to run on another machine.
     pub fn for_architecture(self, name: &str) -> BlobStore {
-        BlobStore { platform: Platform { architecture: architecture(name) }, ..self }
+        BlobStore { platform: Platform { architecture: architecture(name) }, destination: "the cluster", ..self }
     }
 
     /// The same store, for blobs that do not have to survive a power cut.
@@ -81,7 +84,7 @@ impl BlobStore {
         let named = configuration.architecture.filter(|text| !text.is_empty());
         let architecture = named.map_or_else(|| here.clone(), |name| architecture(&name));
         if (os.as_str(), architecture.as_str()) != ("linux", here.as_str()) {
-            let machine = if self.platform == Platform::here() { "this machine" } else { "the cluster" };
+            let machine = self.destination;
             return Err(ImageError::Missing(format!(
                 "{what} is built for {os}/{architecture}, but {machine} is linux/{here}"
             )));

@@ -171,7 +171,15 @@ impl Import<'_> {
 
     fn saved_as_layout(&mut self) -> Result<NamedImages, ImageError> {
         let named = self.saved_table()?.iter().any(|saved| saved.repo_tags.iter().flatten().next().is_some());
-        if named { self.saved() } else { self.layout() }
+        if !named {
+            return self.layout();
+        }
+
+        match self.saved() {
+            // `manifest.json` describes only the platform of the engine that wrote it, and the index has all.
+            Err(mismatch @ ImageError::Missing(_)) => self.layout().or(Err(mismatch)),
+            saved => saved,
+        }
     }
 
     fn saved_table(&mut self) -> Result<Vec<DockerSaveEntry>, ImageError> {

@@ -116,6 +116,19 @@ fn an_image_of_another_machine_is_refused() {
 }
 
 #[test]
+fn the_index_supplies_a_platform_that_the_table_of_docker_omits() {
+    let world = ImageFixture::new();
+    docker_save(&world.path("saved"), &["app:1"]);
+    let config = fs::read_to_string(world.path("saved/config.json")).unwrap();
+    fs::write(world.path("saved/config.json"), config.replace(&Platform::here().architecture, "s390x")).unwrap();
+    write_layout(&world.path("saved"), "app:1", &["file c 1"]);
+    tar_of(&world.path("saved"), &world.path("saved.tar"), &[]);
+
+    let imported = world.store.import(&world.path("saved.tar"), None).unwrap();
+    assert_eq!(world.store.find(&imported[0]).unwrap().unwrap().config.entrypoint, ["/bin/app"]);
+}
+
+#[test]
 fn an_import_is_found_by_digest_too() {
     let world = ImageFixture::new();
     let image = world.image("app:1", &["file a 1"]);
