@@ -129,6 +129,8 @@ pub struct DigestQuery {
     pub refresh: TagRefresh,
     /// The workloads, and the ServiceAccounts and pull Secrets that are applied with them.
     pub objects: Vec<Value>,
+    /// Whether the response also has the tags that a push hides. A client of 0.5.0 would take them for unpinned ones.
+    pub compares_pushes: bool,
 }
 
 /// The digest that a release would run for one tag.
@@ -144,6 +146,22 @@ pub struct ImageChoice {
     /// The node on which the image was imported, if that import was chosen.
     pub imported_on: Option<String>,
     pub failure: Option<TagFailure>,
+    /// Set instead of the digests if the tag was pushed to the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub push: Option<PushComparison>,
+}
+
+/// How a pushed image compares with the image that it hides in its registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PushComparison {
+    /// The registry has the same image, or an older one.
+    Current,
+    /// The registry has supplied no image, for this reason.
+    Unmatched(String),
+    /// The registry has a newer image.
+    Outdated,
+    /// The registry has an image, and nothing shows which of the two is newer.
+    Unordered,
 }
 
 /// Why a tag was not resolved.

@@ -56,13 +56,18 @@ pub struct TmpfsOptions {
     pub size_percent: Option<u8>,
 }
 
-/// The parts of an image's configuration that the conversion of a Compose file needs.
+/// The parts of an image's configuration that an apply needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageMetadata {
     /// The paths of its `VOLUME`s, parents first.
     pub volumes: Vec<String>,
     pub health_check: Option<ImageHealthCheck>,
+    /// The digest of the configuration. Agents of 0.5.0 report neither this nor the following fields.
+    pub id: Option<String>,
+    pub created: Option<crate::Timestamp>,
+    /// In the spelling of the node label `kubernetes.io/arch`.
+    pub architecture: Option<String>,
 }
 
 /// A `HEALTHCHECK` as images store it. Durations are in nanoseconds, and zero selects the default.

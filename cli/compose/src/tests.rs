@@ -67,7 +67,7 @@ fn converted_in(live: &[Value], text: &str) -> Value {
                 ("db:3".to_owned(), Ok(Vec::new())),
                 ("db:down".to_owned(), Err("the registry is down".to_owned())),
             ]
-            .map(|(image, paths)| (image, paths.map(|volumes| ImageMetadata { volumes, health_check: None })))
+            .map(|(image, paths)| (image, paths.map(|volumes| ImageMetadata { volumes, ..ImageMetadata::default() })))
             .into(),
             ..ComposeProject::default()
         },

@@ -11,7 +11,7 @@ use copepod_api::{
     images::{change_images, template_mut},
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
-    pulled_images::{self, DigestQuery, ImageChoice, TagFailure, TagRefresh},
+    pulled_images::{self, DigestQuery, ImageChoice, PushComparison, TagFailure, TagRefresh},
     pushed_images::{self, complete_name},
     releases::ReleaseOrder,
     template_pins::{self, inlined},
@@ -33,6 +33,8 @@ const PINNED_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job"
 pub struct ImageDigests {
     pub choices: Vec<ImageChoice>,
     pub refresh: TagRefresh,
+    /// The pushed tags that were compared with their registries.
+    pushes: Vec<ImageChoice>,
     /// A warning for each workload that `--pull` cannot update.
     not_pulled: Vec<String>,
     /// The images that a Compose file builds, and that neither the cluster nor a registry is known to have.
@@ -64,14 +66,21 @@ impl ImageDigests {
             return Err(ProjectError::new(problem).into());
         };
 
-        let query =
-            DigestQuery { namespace: order.namespace.clone(), project: order.project.clone(), refresh, objects };
-        digests.choices = match facts.digests.get(json!(query).to_string())? {
+        let query = DigestQuery {
+            namespace: order.namespace.clone(),
+            project: order.project.clone(),
+            refresh,
+            objects,
+            compares_pushes: true,
+        };
+        let choices = match facts.digests.get(json!(query).to_string())? {
             // The apply itself reports the missing permission, with the object's position.
             Err(refusal) if refusal.code() == 403 && refresh != TagRefresh::All => Vec::new(),
             choices => choices.as_ref()?.clone(),
         };
+        (digests.pushes, digests.choices) = choices.into_iter().partition(|choice| choice.push.is_some());
         digests.check()?;
+        digests.check_pushes(&order.namespace)?;
         Ok(digests)
     }
 
@@ -95,7 +104,9 @@ impl ImageDigests {
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let existing =
             self.choices.iter().filter(|choice| self.unbuilt.iter().all(|image| self.choice(image) != Some(*choice)));
-        self.not_pulled.iter().cloned().chain(existing.filter_map(|choice| self.describe(choice)))
+        let pushes =
+            self.pushes.iter().filter(|it| self.refresh == TagRefresh::All || it.failure.is_some()).map(describe_push);
+        self.not_pulled.iter().cloned().chain(existing.filter_map(|choice| self.describe(choice))).chain(pushes)
     }
 
     /// Returns the warnings of an apply without `--build`. A plan has none, because the apply after it may build.
@@ -149,6 +160,7 @@ impl ImageDigests {
         let failures: Vec<String> = self
             .choices
             .iter()
+            .chain(&self.pushes)
             .filter_map(|it| Some(format!("{}: {}", short_name(it), reason(it.failure.as_ref()?))))
             .collect();
         if self.refresh != TagRefresh::All || failures.is_empty() {
@@ -156,6 +168,32 @@ impl ImageDigests {
         }
         Err(ProjectError::new(format!("--pull failed to resolve {}", failures.join("\nand ")))
             .hint("nothing was changed; without --pull, the project keeps its current images"))
+    }
+
+    /// Refuses to keep a push that may hide newer code. Taking the registry's image unasked would be no better, because a
+    /// stranger may own that name.
+    fn check_pushes(&self, namespace: &str) -> Result<(), ProjectError> {
+        let mut problems = Vec::new();
+        let mut objects = Vec::new();
+        for choice in &self.pushes {
+            let age = match choice.push {
+                Some(PushComparison::Outdated) => "is newer",
+                Some(PushComparison::Unordered) => "may be newer",
+                _ => continue,
+            };
+            problems
+                .push(format!("the pushed image {} hides the one in its registry, which {age}", short_name(choice)));
+            objects.extend(pushed_images::key_of(namespace, &choice.image).map(|key| key.name().to_owned()));
+        }
+        if problems.is_empty() {
+            return Ok(());
+        }
+
+        Err(ProjectError::new(problems.join("\nand ")).hint(format!(
+            "nothing was changed; to use the registry, run `copepod delete pushedimage {} -n {namespace}` and apply \
+             again; to keep the push, give the image a name of your own, or the pull policy Never",
+            objects.join(" ")
+        )))
     }
 
     fn describe(&self, choice: &ImageChoice) -> Option<String> {
@@ -209,6 +247,15 @@ pub(crate) fn remove_pins(manifests: &mut [ObjectManifest]) -> Result<(), Projec
         }
     }
     Ok(())
+}
+
+fn describe_push(choice: &ImageChoice) -> String {
+    let name = short_name(choice);
+    match (&choice.failure, &choice.push) {
+        (Some(failure), _) => format!("warning: image {name} was not checked for updates: {}", reason(failure)),
+        (_, Some(PushComparison::Unmatched(why))) => format!("image {name} stays as it was pushed: {why}"),
+        _ => format!("image {name} stays as it was pushed: its registry has no newer image"),
+    }
 }
 
 fn warning_if_not_pulled(object: &Value, refresh: TagRefresh) -> Option<String> {
@@ -308,6 +355,22 @@ mod tests {
 
             let line = ImageDigests::default().describe(&choice).unwrap();
             assert_eq!(line.contains("will be pinned"), is_promised, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_push_stays_only_if_it_hides_nothing_newer() {
+        for (comparison, is_refused) in [
+            (PushComparison::Current, false),
+            (PushComparison::Unmatched("not found".into()), false),
+            (PushComparison::Outdated, true),
+            (PushComparison::Unordered, true),
+        ] {
+            let image = complete_name("web").unwrap();
+            let pushes = vec![ImageChoice { image, push: Some(comparison.clone()), ..ImageChoice::default() }];
+            let images = ImageDigests { pushes, refresh: TagRefresh::All, ..ImageDigests::default() };
+
+            assert_eq!(images.check_pushes("shop").is_err(), is_refused, "{comparison:?}");
         }
     }
 

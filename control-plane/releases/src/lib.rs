@@ -14,6 +14,7 @@ mod config_data;
 mod draft;
 pub mod drift;
 mod export;
+pub mod hidden_tags;
 mod host_name;
 mod images;
 pub mod judged;

@@ -165,7 +165,7 @@ impl Puller {
             Ok(Some((image, true))) => image,
             _ => self.shared.fetch(&reference, credentials, &FetchGoal::Configuration).await?,
         };
-        crate::metadata::of(image.config).map_err(failure::of_store)
+        crate::metadata::of(image).map_err(failure::of_store)
     }
 
     /// Asks the registry for the digest of a tag.

@@ -2,7 +2,7 @@
 
 use crate::{
     Digest, ImageError, Reference,
-    manifest::{Configuration, ImageManifest},
+    manifest::{Configuration, ImageManifest, architecture},
 };
 
 /// An image whose blobs are all in the store.
@@ -16,6 +16,10 @@ pub struct StoredImage {
     /// From the lowest to the uppermost.
     pub layers: Vec<Layer>,
     pub config: ImageRunConfig,
+    /// Go's name for the architecture, if the image states one.
+    pub architecture: Option<String>,
+    /// The time of the build, as the image states it.
+    pub created: Option<String>,
 }
 
 impl StoredImage {
@@ -83,5 +87,13 @@ pub fn assemble(
         user: run.user.unwrap_or_default(),
         stop_signal: run.stop_signal.filter(|signal| !signal.is_empty()),
     };
-    Ok(StoredImage { id: manifest.config.digest, manifest: digest, index: None, layers, config })
+    Ok(StoredImage {
+        id: manifest.config.digest,
+        manifest: digest,
+        index: None,
+        layers,
+        config,
+        architecture: configuration.architecture.filter(|name| !name.is_empty()).map(|name| architecture(&name)),
+        created: configuration.created.as_str().map(str::to_owned),
+    })
 }

@@ -111,6 +111,9 @@ pub struct Configuration {
     pub architecture: Option<String>,
     #[serde(default)]
     pub os: Option<String>,
+    /// A time in the form of RFC 3339. Any other value must not keep the image from running.
+    #[serde(default)]
+    pub created: serde_json::Value,
     #[serde(default)]
     pub config: Option<RunConfiguration>,
     pub rootfs: RootFs,

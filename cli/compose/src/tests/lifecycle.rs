@@ -9,7 +9,7 @@ const PROBE: &str = "/spec/template/spec/containers/0/readinessProbe";
 /// Converts the service `web`, and returns its Deployment. The image `app:1` has a check.
 fn deployment(live: &[Value], keys: &str) -> Value {
     let check = json!({"Test": ["CMD", "ping"], "Interval": 20_000_000_000_u64, "Retries": 7});
-    let metadata = ImageMetadata { volumes: Vec::new(), health_check: serde_json::from_value(check).unwrap() };
+    let metadata = ImageMetadata { health_check: serde_json::from_value(check).unwrap(), ..ImageMetadata::default() };
     let images = [("app:1".to_owned(), Ok(metadata)), ("app:2".to_owned(), Ok(ImageMetadata::default()))];
     deployment_with(images.into(), live, keys)
 }

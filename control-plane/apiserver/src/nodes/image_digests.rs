@@ -10,7 +10,7 @@ use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     Key, Object, Status, StatusResult, User,
-    compose::SERVICE_LABEL,
+    compose::{SERVICE_LABEL, lifecycle::ImageMetadata},
     json::{at, find_text, map_at},
     pod::obstacles::PullFailureKind,
     pulled_images::{self, DigestQuery, ImageChoice, StoredTag, TagFailure},
@@ -18,17 +18,20 @@ use copepod_api::{
     resource::NODES,
 };
 use copepod_releases::{
+    hidden_tags::{self, HiddenTag},
     pins::UnlistedDigest,
     tags::{self, TagNeed, TagOnNode},
 };
 use copepod_store::View;
 use futures::future::join_all;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
     image_chunks::ask,
     image_offers::{STORE_TIMEOUT, architecture, pull_secret_uids},
+    image_volumes,
     pull_secrets::{PullSecretLookup, runs_namespace},
 };
 use crate::{
@@ -81,6 +84,11 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     let mut choices = Vec::new();
     for needs in tags::needs(&view, &query).chunks(TAGS_AT_ONCE) {
         choices.extend(join_all(needs.iter().map(|need| lookup.choose(need))).await);
+    }
+    for tags in hidden_tags::of_query(&view, &query).chunks(TAGS_AT_ONCE) {
+        // These have their own deadline, because a lookup that never started would leave a push unchecked.
+        let lookup = TagLookup { secret_uids: BTreeSet::new(), deadline: Instant::now() + QUERY_TIMEOUT, ..lookup };
+        choices.extend(join_all(tags.iter().map(|tag| lookup.compare(tag))).await);
     }
     Ok(response::value(200, &json!(choices), Encoding::Json))
 }
@@ -159,6 +167,22 @@ impl TagLookup<'_> {
         need.choose(&stored, registry)
     }
 
+    async fn compare(&self, tag: &HiddenTag<'_>) -> ImageChoice {
+        let name = &tag.pushed.spec.image;
+        let nodes = self.nodes_for(&tag.pod_specs);
+        let no_node = || Status::unavailable("no Ready node for its pods can resolve tags");
+        let digest = match self.resolve(&nodes, name, &tag.pod_specs).await.unwrap_or_else(|| Err(no_node())) {
+            Ok(digest) => digest,
+            Err(refusal) => return tag.unresolved(&refusal),
+        };
+
+        // With the digest, a node does not answer from an image that it has pulled earlier.
+        let operation = image_volumes::operation(&format!("{name}@{digest}"), None);
+        let published: Option<StatusResult<ImageMetadata>> = self.ask_registry(&nodes, operation, &tag.pod_specs).await;
+        let pushed = image_volumes::metadata(self.tunnels, self.view, &self.query.namespace, name).await;
+        tag.compare(pushed, published.unwrap_or_else(|| Err(no_node())))
+    }
+
     async fn is_gone(&self, unlisted: &UnlistedDigest) -> bool {
         let pod_specs: Vec<&Value> = unlisted.pod_specs.iter().collect();
         if pod_specs.is_empty() {
@@ -191,8 +215,17 @@ impl TagLookup<'_> {
         Some(TagOnNode { node: node.key.name().to_owned(), architecture: architecture(node).to_owned(), tag })
     }
 
-    /// Returns the digest or the first node's refusal, and `None` if there is no node to ask.
     async fn resolve(&self, nodes: &[&Object], image: &str, pod_specs: &[&Value]) -> Option<StatusResult<String>> {
+        self.ask_registry(nodes, ImageContentOperation::Resolve { image: image.to_owned() }, pod_specs).await
+    }
+
+    /// Returns the answer or the first node's refusal, and `None` if there is no node to ask.
+    async fn ask_registry<T: DeserializeOwned>(
+        &self,
+        nodes: &[&Object],
+        operation: ImageContentOperation,
+        pod_specs: &[&Value],
+    ) -> Option<StatusResult<T>> {
         let lookup = PullSecretLookup {
             view: self.view,
             namespace: &self.query.namespace,
@@ -209,8 +242,7 @@ impl TagLookup<'_> {
                 break;
             }
 
-            let operation = ImageContentOperation::Resolve { image: image.to_owned() };
-            let refusal = match self.ask(node, operation, body.clone(), REGISTRY_TIMEOUT).await {
+            let refusal = match self.ask(node, operation.clone(), body.clone(), REGISTRY_TIMEOUT).await {
                 Ok(answer) => return Some(serde_json::from_slice(&answer).map_err(Status::internal)),
                 Err(refusal) => refusal,
             };

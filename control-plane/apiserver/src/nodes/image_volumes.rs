@@ -31,6 +31,7 @@ use crate::{
         query::Query,
         response,
     },
+    tunnels::Tunnels,
 };
 
 /// One node may lack the image or the way to its registry.
@@ -65,23 +66,29 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
     };
     front.access.at(&view).check(user, &AccessRequest::Object(needed))?;
 
+    let metadata = metadata(&*front.tunnels, &view, namespace, image).await?;
+    Ok(response::value(200, &json!(metadata), Encoding::Json))
+}
+
+/// Returns the metadata of the image that a name means to the Compose services of a namespace.
+pub(super) async fn metadata(
+    tunnels: &dyn Tunnels,
+    view: &View,
+    namespace: &str,
+    image: &str,
+) -> StatusResult<ImageMetadata> {
     let pushed = pushed_images::key_of(namespace, image).and_then(|key| view.object(&key));
     let pushed = pushed.map(|object| PushedImage::of(object)).filter(|pushed| pushed.is_meant_by(image));
 
-    let lookup = PullSecretLookup { view: &view, namespace, applied: &[], is_of_compose: true };
+    let lookup = PullSecretLookup { view, namespace, applied: &[], is_of_compose: true };
     let secrets = if pushed.is_some() { Vec::new() } else { lookup.of_pods(&[&json!({})]) };
-    let manifest = pushed.as_ref().map(|pushed| pushed.spec.manifest.clone());
-    let metadata = Gate::ImpliedCapabilities.is_needed();
-    let operation = ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata };
+    let operation = operation(image, pushed.as_ref().map(|pushed| pushed.spec.manifest.clone()));
     let mut first_failure = None;
-    for (index, node) in nodes_to_ask(&view, namespace, pushed.as_ref()).into_iter().enumerate() {
-        let secrets = if index == 0 || runs_namespace(&view, node, namespace) { secrets.as_slice() } else { &[] };
+    for (index, node) in nodes_to_ask(view, namespace, pushed.as_ref()).into_iter().enumerate() {
+        let secrets = if index == 0 || runs_namespace(view, node, namespace) { secrets.as_slice() } else { &[] };
         let body = Bytes::from(serde_json::to_vec(secrets).map_err(Status::internal)?);
-        match image_chunks::ask(&*front.tunnels, &view, namespace, node, operation.clone(), body, NODE_TIMEOUT).await {
-            Ok(answer) => {
-                let metadata: ImageMetadata = serde_json::from_slice(&answer).map_err(Status::internal)?;
-                return Ok(response::value(200, &json!(metadata), Encoding::Json));
-            }
+        match image_chunks::ask(tunnels, view, namespace, node, operation.clone(), body, NODE_TIMEOUT).await {
+            Ok(answer) => return serde_json::from_slice(&answer).map_err(Status::internal),
             // The registry is probably as slow for the next node.
             Err(failure) if failure.reason() == "Timeout" => return Err(failure),
             Err(failure) => drop(first_failure.get_or_insert(failure)),
@@ -96,6 +103,12 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User) -> Statu
         Some(failure) => failure,
         None => Status::unavailable("no suitable node is Ready"),
     })
+}
+
+/// Returns the request for the metadata of an image. A pushed one has its `manifest`.
+pub(super) fn operation(image: &str, manifest: Option<String>) -> ImageContentOperation {
+    let metadata = Gate::ImpliedCapabilities.is_needed();
+    ImageContentOperation::Volumes { image: image.to_owned(), manifest, metadata }
 }
 
 /// The nodes that keep a pushed image. For another image, those that run pods of the namespace come first, and then

@@ -460,7 +460,7 @@ impl PushedBlobs {
         if !self.has_seal(namespace, manifest) {
             return Err(ImageError::Missing(format!("the image {manifest} is not on this node")));
         }
-        crate::metadata::of(self.image(namespace, manifest)?.config)
+        crate::metadata::of(self.image(namespace, manifest)?)
     }
 
     /// At most `limit` bytes of a blob of a sealed image, or of its manifest.
