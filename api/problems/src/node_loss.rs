@@ -116,6 +116,8 @@ pub struct VolumeLoss {
     pub copy_taken: Option<Timestamp>,
     /// The node of that copy if it is a standby; `None` for a backup.
     pub standby_node: Option<String>,
+    /// How often that standby is updated. A leader of the previous release does not send it.
+    pub standby_interval_seconds: Option<i64>,
 }
 
 /// A node whose pods would use more memory than it has for them.

@@ -159,10 +159,15 @@ impl MemoryShortfall {
 impl VolumeLoss {
     fn describe(&self, now: Timestamp) -> String {
         let age = time::format_age(self.copy_taken, now);
-        let copy = match (self.copy_taken, &self.standby_node) {
-            (None, _) => "it has no standby, and no scheduled backup outside the cluster".to_owned(),
-            (Some(_), Some(node)) => format!("its newest other copy is the standby on {node}, {age} old"),
-            (Some(_), None) => format!("its newest other copy is a backup, {age} old"),
+        let copy = match (self.copy_taken, &self.standby_node, self.standby_interval_seconds) {
+            (None, ..) => "it has no standby, and no scheduled backup outside the cluster".to_owned(),
+            (Some(taken), Some(node), Some(interval)) => {
+                // The failure can come just before an update, and a standby that is behind loses even more.
+                let most = time::format_seconds(interval.max(now.duration_since(taken).as_secs()));
+                format!("its standby on {node} can be missing up to {most} of writes")
+            }
+            (Some(_), Some(node), None) => format!("its newest other copy is the standby on {node}, {age} old"),
+            (Some(_), None, _) => format!("its newest other copy is a backup, {age} old"),
         };
         format!("pvc/{} in {} is down; {copy}", self.claim.name, self.claim.namespace)
     }

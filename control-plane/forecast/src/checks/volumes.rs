@@ -67,12 +67,21 @@ fn is_among(name: &str, nodes: &[&Object]) -> bool {
 
 fn with_newest_copy(claim: &Object, nodes: &[&Object], backups: &[RemoteBackup]) -> VolumeLoss {
     let backed_up = backups.iter().filter(|backup| backup.has(claim)).map(|backup| backup.started).max();
-    let standby = StandbyStatus::of(claim).and_then(|standby| standby.node.zip(standby.taken));
+    let standby = StandbyStatus::of(claim).filter(|standby| {
+        let is_elsewhere = standby.node.as_ref().is_some_and(|other| !is_among(other, nodes));
+        // A backup that happens to be newer than a working standby does not limit the loss at other moments.
+        is_elsewhere && standby.taken.is_some() && (standby.reason.is_up_to_date() || standby.taken >= backed_up)
+    });
     let claim = FindingSubject::new(&claim.key, "PersistentVolumeClaim");
 
-    match standby.filter(|(other, taken)| !is_among(other, nodes) && Some(*taken) >= backed_up) {
-        Some((other, taken)) => VolumeLoss { claim, copy_taken: Some(taken), standby_node: Some(other) },
-        None => VolumeLoss { claim, copy_taken: backed_up, standby_node: None },
+    match standby {
+        Some(StandbyStatus { node, taken, interval, .. }) => VolumeLoss {
+            claim,
+            copy_taken: taken,
+            standby_node: node,
+            standby_interval_seconds: interval.and_then(|interval| interval.as_secs().try_into().ok()),
+        },
+        None => VolumeLoss { claim, copy_taken: backed_up, ..VolumeLoss::default() },
     }
 }
 

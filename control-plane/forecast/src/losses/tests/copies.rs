@@ -23,11 +23,21 @@ fn the_newest_copy_is_reported_with_its_age() {
     set_schedule(&mut cluster, "hourly", "app=db", "True", 30);
     assert_eq!(describe_copy(&cluster), "its newest other copy is a backup, 30m old");
 
-    set_standby(&mut cluster, "n2", Some(40));
+    set_standby(&mut cluster, "n2", Some(200));
     assert_eq!(describe_copy(&cluster), "its newest other copy is a backup, 30m old");
+}
 
-    set_standby(&mut cluster, "n2", Some(5));
-    assert_eq!(describe_copy(&cluster), "its newest other copy is the standby on n2, 5m old");
+#[test]
+fn a_standby_is_reported_with_the_most_that_it_can_lose() {
+    let mut cluster = with_hour_old_volume();
+    set_standby(&mut cluster, "n2", Some(200));
+    assert_eq!(describe_copy(&cluster), "its standby on n2 can be missing up to 3h20m of writes");
+
+    set_schedule(&mut cluster, "daily", "all", "True", 30);
+    for age_minutes in [0, 40] {
+        set_standby(&mut cluster, "n2", Some(age_minutes));
+        assert_eq!(describe_copy(&cluster), "its standby on n2 can be missing up to 60m of writes");
+    }
 }
 
 #[test]
@@ -91,7 +101,11 @@ fn set_standby(cluster: &mut Cluster, node: &str, age_minutes: Option<i64>) {
         node: Some(node.to_owned()),
         taken: age_minutes.map(|minutes| minutes_ago(cluster, minutes)),
         interval: time::parse_duration("1h"),
-        reason: if age_minutes.is_some() { StandbyReason::UpToDate } else { StandbyReason::FirstCopy },
+        reason: match age_minutes {
+            None => StandbyReason::FirstCopy,
+            Some(..=60) => StandbyReason::UpToDate,
+            Some(_) => StandbyReason::RoundFailed,
+        },
         message: String::new(),
         since: cluster.now,
     };
