@@ -22,6 +22,7 @@ pub use copepod_membership::{
     JoinTarget, MemberSettings,
     key_directory::password_of_upgrade_backup,
     key_source::EncryptionKeySource,
+    original_servers::OriginalServers,
     recovery::{ServerRecoveryError, recover},
     server_identity::{LastStart, last_start},
 };

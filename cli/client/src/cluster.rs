@@ -2,7 +2,7 @@
 
 pub(crate) mod disk_usage;
 pub mod log_excerpt;
-pub(crate) mod node_loss;
+pub mod node_loss;
 pub mod quorum;
 pub(crate) mod reservations;
 pub mod simulation;

@@ -30,6 +30,7 @@ mod request_line;
 mod requests;
 mod reviews;
 mod route;
+mod running_nodes;
 #[cfg(test)]
 mod tests;
 mod token_request;
@@ -72,6 +73,7 @@ pub use nodes::image_chunks::{ImageResponse, PushedImageReader};
 pub use nodes::pull_secrets::PullSecretLookup;
 pub use objects::node_leases::LeaseReaderHook;
 pub use requests::leader_forwarding::Forwarder;
+pub use running_nodes::still_runs;
 pub use token_request::pod_token;
 pub use transactions::{
     diagnostics::{DiagnosticsSource, DiskQuestion, ProblemsForm, ProblemsQuestion, ReceiverTrial},

@@ -363,6 +363,14 @@ pub fn write_private_file(path: &Path, content: &[u8]) -> Result<(), MembershipE
     replace_file(path, content, Durability::PowerCuts).map_err(|error| MembershipError::disk(path, error))
 }
 
+/// Returns the CA certificates in the files of `KeyDirectory::shared`, as PEM.
+pub(crate) fn shared_authorities(files: &HashMap<String, Bytes>) -> String {
+    match files.get(AUTHORITIES).map(|text| serde_json::from_slice::<AuthorityState>(text)) {
+        Some(Ok(state)) => state.trusted(),
+        _ => files.get(AUTHORITY_CERTIFICATE).map_or(String::new(), |pem| String::from_utf8_lossy(pem).into_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,7 @@ pub mod key_source;
 mod key_vault;
 pub mod level_check;
 pub mod live_authority;
+pub mod original_servers;
 pub mod peers;
 pub mod pinned_connection;
 pub mod recovery;

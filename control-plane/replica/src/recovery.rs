@@ -98,19 +98,21 @@ fn open_directory(directory: &Path, keys: &DataKeys) -> Result<ReplicaDirectory,
 }
 
 /// Creates a Raft directory from a snapshot. Nothing is written before the whole snapshot is read and found intact.
-/// `amend` makes the state that the cluster begins with of the one that was found, or refuses it.
+/// `amend` makes the state that the cluster begins with of the one that was found, or refuses it. It also gets the
+/// servers of that state.
 pub fn restore<E: From<RecoveryError>>(
     directory: &Path,
     source: &mut dyn Read,
     founder: Founder,
     keys: &DataKeys,
-    amend: impl FnOnce(View) -> Result<View, E>,
+    amend: impl FnOnce(View, Vec<RaftMember>) -> Result<View, E>,
 ) -> Result<RecoveredCluster, E> {
     let state = SnapshotState::read(source).map_err(RecoveryError::from)?;
     let found = state.view.revision();
     let now = Timestamp::now();
     let mut generation = state.generation().next(now);
-    let state = SnapshotState { view: amend(state.view)?, ..state };
+    let members = state.membership.members.values().cloned().collect();
+    let state = SnapshotState { view: amend(state.view, members)?, ..state };
     if state.view.is_rehearsal() {
         // As a later generation, it would supersede production. As another cluster, production's servers, nodes and
         // repositories all refuse it.

@@ -28,7 +28,8 @@ use copepod_api::{
 use copepod_backup::{ClusterLineage, SavedVolume};
 use copepod_base::{AtomicFile, Durability};
 use copepod_membership::{
-    MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, server_identity,
+    MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, original_servers::OriginalServers,
+    server_identity,
 };
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, Replica, SnapshotError, SnapshotSummary, crc32c};
 use copepod_store::{TxnError, View};
@@ -75,6 +76,8 @@ pub enum BackupError {
     NotPrepared(#[from] TxnError),
     #[error("it is a backup of a rehearsal; add --rehearsal, or restore a backup of production")]
     OfRehearsal,
+    #[error("the restore was declined")]
+    Declined,
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{path} is not empty; restore into an empty data directory", path = path.display())]
@@ -183,7 +186,7 @@ pub struct StoppedWork {
 }
 
 /// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
-/// `claims` are those whose data a backup has.
+/// `claims` are those whose data a backup has. `may_replace` is asked before a recovery writes anything.
 pub fn restore(
     source: &mut dyn Read,
     data_dir: &Path,
@@ -191,6 +194,7 @@ pub fn restore(
     claims: &[SavedVolume],
     sources: &[EncryptionKeySource],
     purpose: RestorePurpose,
+    may_replace: &mut dyn FnMut(&OriginalServers) -> bool,
 ) -> Result<(RecoveredCluster, StoppedWork), BackupError> {
     check_vacant(data_dir)?;
     let (head, start) = read_head(source)?;
@@ -199,8 +203,12 @@ pub fn restore(
 
     // This runs when the backup is known to be intact, and before the state is written with the data key.
     let mut stopped = StoppedWork::default();
-    let amend = |mut view: View| {
+    let amend = |mut view: View, members| {
         (view, stopped) = prepare(view, claims, purpose, Timestamp::now())?;
+        if purpose == RestorePurpose::Recovery && !may_replace(&OriginalServers::new(members, &files)) {
+            return Err(BackupError::Declined);
+        }
+
         keys.keep_shared(&files)?;
         Ok(view)
     };
@@ -401,7 +409,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("server.json"), "{}").unwrap();
         let founder = Founder { name: "s1".to_owned(), address: "s1:1".to_owned() };
-        let refused = restore(&mut &b""[..], directory.path(), founder, &[], &[], RestorePurpose::Recovery);
+        let refused =
+            restore(&mut &b""[..], directory.path(), founder, &[], &[], RestorePurpose::Recovery, &mut |_| true);
         assert!(matches!(refused, Err(BackupError::NotEmpty { .. })));
     }
 }

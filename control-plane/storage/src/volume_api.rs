@@ -4,6 +4,7 @@ mod content;
 mod copy_deletion;
 mod operations;
 mod queries;
+mod running_nodes;
 
 use std::sync::Arc;
 

@@ -121,6 +121,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     async fn peers(&self) -> serde_json::Value {
         serde_json::json!({"peers": []})
     }
+    /// Whether another node answers a probe now: the kubelet API's `/network/peers/NAME`.
+    async fn reaches_peer(&self, _name: &str) -> bool {
+        false
+    }
     /// The ports that the node serves; `None` if the backend cannot confirm any.
     fn ports(&self) -> Option<watch::Receiver<NodePortReport>> {
         None

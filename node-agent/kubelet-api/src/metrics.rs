@@ -96,6 +96,10 @@ impl NodeMetrics {
         self.network.peers().await
     }
 
+    pub(crate) async fn reaches_peer(&self, name: &str) -> bool {
+        self.network.reaches_peer(name).await
+    }
+
     pub(crate) async fn summary(&self, is_short: bool) -> Value {
         summary::document(self, &NodeStatsSnapshot::of(self).await, is_short).await
     }

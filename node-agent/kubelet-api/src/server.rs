@@ -127,6 +127,7 @@ async fn answer(api: &Arc<KubeletApi>, mut request: Request<Incoming>) -> Respon
         ["pods"] => Ok(json(&pods::all(&api.workers))),
         ["runningpods"] => Ok(json(&pods::running(&api.workers))),
         ["network", "peers"] => Ok(json(&api.metrics.peers().await)),
+        ["network", "peers", name] => Ok(json(&Value::Bool(api.metrics.reaches_peer(name).await))),
         ["debug", "report"] => {
             let files = copepod_base::machine_report::collect().await;
             files.map(|files| json(&serde_json::json!(files))).ok_or_else(not_found)

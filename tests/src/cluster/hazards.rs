@@ -9,11 +9,11 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    harness::{BUSYBOX, LabCluster, text},
+    harness::{BUSYBOX, LabCluster, string, text},
     operations::{crash, directory, endpoint},
 };
 
-/// Each case has a namespace of its own, with the case's name. The last two take away the node of their volume.
+/// Each case has a namespace of its own, with the case's name. The last three take away the node of their volume.
 const WORKLOAD_CASES: &[HazardCase] = &[
     HazardCase {
         namespace: "renamed",
@@ -111,8 +111,41 @@ const WORKLOAD_CASES: &[HazardCase] = &[
         is_repeatable: true,
     },
     HazardCase {
+        namespace: "running",
+        // The containers of a node outlive its agent, and its kernel answers probes.
+        prepare: |scene| {
+            scene.deploy_on_spare_node();
+            scene.ok("annotate pvc shop-data copepod.io/standby=1h -n running");
+            scene.cluster.until("n1 has a standby", || scene.ok("get pvc -n running").contains("n1 ("));
+            scene.ok("backup $LAB/running/ --volumes all -n running");
+            crash(scene.cluster, "n2");
+            scene.cluster.until("n2 is silent", || scene.ok("get node n2").contains("NotReady"));
+
+            let copies: Value =
+                serde_json::from_str(&scene.cluster.ok(&["volume", "list", "-o", "json"])).expect("JSON");
+            let standby = copies["copies"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|it| it["node"] == "n1" && it["claim"] == "running/shop-data");
+            let adoption = format!("volume adopt {} --yes", string(&standby.expect("the standby is listed")["id"]));
+            for command in [
+                adoption.as_str(),
+                "volume promote --node n2 --dry-run",
+                "restore $LAB/running/ --lost-node n2 --yes",
+                "delete node n2",
+            ] {
+                assert!(scene.refusal(command).contains("--accept still-runs:node/n2"), "{command}");
+            }
+        },
+        command: "volume promote shop-data -n running --yes",
+        ids: &["still-runs:node/n2"],
+        guarded: "pv",
+        is_repeatable: false,
+    },
+    HazardCase {
         namespace: "stranded",
-        // The volume of the previous case is still there. A stopped node cannot register again.
+        // The volume of the case `drained` is still there. A stopped node cannot register again.
         prepare: |scene| drop(scene.cluster.ok(&["lab", "stop", "n2"])),
         command: "delete node n2 --ignore-not-found",
         ids: &["strands-data:drained/shop-data"],
@@ -146,6 +179,17 @@ const CLUSTER_CASES: &[HazardCase] = &[
         ids: &["deletes-backups:nightly"],
         guarded: "backupschedules",
         is_repeatable: true,
+    },
+    HazardCase {
+        namespace: "doubled",
+        prepare: |scene| {
+            scene.ok("backup $LAB/doubled/ --volumes none");
+            scene.ok("restore $LAB/doubled/ --data-dir rehearsal --name spare --advertise 127.0.0.1:9 --rehearsal");
+        },
+        command: "restore $LAB/doubled/ --data-dir copy --name spare --advertise 127.0.0.1:9 --yes",
+        ids: &["still-runs:server/s1"],
+        guarded: "./copy",
+        is_repeatable: false,
     },
     HazardCase {
         namespace: "forked",

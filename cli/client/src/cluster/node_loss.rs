@@ -40,13 +40,13 @@ pub async fn rehearse(client: &Client, node: &str) -> CliResult<NodeLoss> {
     Ok(report.nodes.pop().unwrap_or_else(|| NodeLoss { node: node.to_owned(), ..NodeLoss::default() }))
 }
 
-/// Returns the hazards to the volumes whose files would leave the cluster with a node, from a dry run of its deletion.
-pub async fn stranded_data(client: &Client, node: &str) -> CliResult<Vec<Hazard>> {
+/// Returns the hazards of these kinds that the deletion of a node has, from a dry run.
+pub async fn deletion_hazards(client: &Client, node: &str, kinds: &[HazardKind]) -> CliResult<Vec<Hazard>> {
     let preview = client.with_consent(&Consent::of(Vec::new(), ConsentMode::Plan));
     preview.api::<Node>(None).delete(node, &DeleteParams::default().dry_run()).await??;
 
     let mut hazards = preview.consent().unaccepted();
-    hazards.retain(|hazard| hazard.id.is_of(HazardKind::StrandsData));
+    hazards.retain(|hazard| kinds.iter().any(|kind| hazard.id.is_of(*kind)));
     Ok(hazards)
 }
 

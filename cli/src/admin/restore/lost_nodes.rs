@@ -20,12 +20,16 @@ use copepod_api::{
 use copepod_archive::MoveRequest;
 use copepod_backup::SavedVolume;
 use copepod_client::{
-    cluster::workloads::{condition, is_ready},
+    cluster::{
+        node_loss,
+        workloads::{condition, is_ready},
+    },
     consent::{Consent, ConsentMode},
     error::{CliError, CliResult, if_found},
     output::plain,
     volumes::{promotions, volume_copies, volume_moves},
 };
+use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::params::DeleteParams;
 use serde_json::Value;
@@ -186,6 +190,9 @@ impl LostNodes {
             let effect = format!("give up node {node} with {what}");
             self.hazards.push(Hazard::new(HazardKind::StrandsData, format!("node/{node}"), effect));
         }
+        let checks = self.existing.iter().map(|it| node_loss::deletion_hazards(client, it, &[HazardKind::StillRuns]));
+        self.hazards.extend(runtime.block_on(try_join_all(checks))?.concat());
+
         self.existing.iter().for_each(|name| println!("node/{name} would be deleted, and its pods replaced"));
         Ok(())
     }
@@ -228,6 +235,7 @@ impl LostNodes {
         // The server's review of the deletion does not know that the volumes are restored, and must not ask again.
         let consent = Consent::of(Vec::new(), ConsentMode::Refuse);
         consent.imply(&[HazardKind::StrandsData, HazardKind::Downtime]);
+        self.hazards.iter().for_each(|accepted| consent.specify(accepted.id.clone()));
         let client = restore.cluster.client.with_consent(&consent);
 
         // One may have come back while the question was open.

@@ -1,9 +1,12 @@
 //! Writes the state of a backup into the directory of a new server, and says what to do next.
 
-use copepod_api::backups::REHEARSAL_NOTICE;
+use copepod_api::{
+    backups::REHEARSAL_NOTICE,
+    hazards::{Hazard, HazardKind},
+};
 use copepod_backup::SavedVolume;
 use copepod_client::error::{CliResult, ErrorContext};
-use copepod_control_plane::RestorePurpose;
+use copepod_control_plane::{OriginalServers, RestorePurpose};
 use tokio::runtime::Handle;
 
 use super::{
@@ -20,13 +23,20 @@ pub(super) fn restore(
     runtime: Handle,
 ) -> CliResult {
     let founder = itself.founder()?;
-    let (name, mut backup) = (founder.name.clone(), choice.open(RestoreScope::Cluster, runtime)?);
+    let (name, mut backup) = (founder.name.clone(), choice.open(RestoreScope::Cluster, runtime.clone())?);
     let claims = backup.all_claims();
     let unmet = unmet_needs(&mut backup, &claims)?;
 
     let mut state = BoundedReader::new(backup.reader.state(), &itself.data_dir).context(itself.data_dir.display())?;
+    let mut consent = Ok(());
+    let mut may_replace = |servers: &OriginalServers| {
+        consent = runtime.block_on(consent_to_replace(choice, servers));
+        consent.is_ok()
+    };
+    let (directory, keys) = (&itself.data_dir, &itself.encryption_key);
     let outcome =
-        copepod_control_plane::restore(&mut state, &itself.data_dir, founder, &claims, &itself.encryption_key, purpose);
+        copepod_control_plane::restore(&mut state, directory, founder, &claims, keys, purpose, &mut may_replace);
+    consent?;
     if outcome.is_err() {
         state.check().context("nothing was restored")?;
     }
@@ -66,6 +76,22 @@ pub(super) fn restore(
     }
     unmet.iter().for_each(|need| eprintln!("warning: the backup is missing {need}"));
     Ok(())
+}
+
+/// Fails if a server of the original cluster still answers, unless that hazard is accepted.
+async fn consent_to_replace(choice: &BackupChoice, servers: &OriginalServers) -> CliResult {
+    let mut hazards = Vec::new();
+    for server in servers.answering().await {
+        let effect = format!(
+            "create a second production cluster while server {} of the first still answers at {}; both would run \
+             your applications, and the copy can stop that server",
+            server.name, server.address
+        );
+        let hazard = Hazard::new(HazardKind::StillRuns, format_args!("server/{}", server.name), effect);
+        hazards.push(hazard.with_fix("stop the original servers first, or add --rehearsal for a test"));
+    }
+
+    choice.consent.obtain(hazards, async { choice.file.display().to_string() }).await
 }
 
 fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {

@@ -22,6 +22,7 @@ use crate::{
         object_access::{access_to, may_read},
     },
     frontend::ApiFrontend,
+    running_nodes,
 };
 
 /// No rule concerns writes to these, unless they are deletions. So they are spared the review.
@@ -87,6 +88,8 @@ async fn find(
 ) -> StatusResult<Vec<Hazard>> {
     let Some(review) = front.config.review else { return Ok(Vec::new()) };
 
+    let running = running_nodes::of_deletions(authorizer.view(), &*front.tunnels, &requests).await;
+
     // A review may run the controllers, and continues after its client has disconnected. So it keeps its turn to the end.
     let turn = front.reviews.take(&requests[0].user).await?;
     task::blocking("review", move || {
@@ -102,7 +105,7 @@ async fn find(
         }
 
         let is_readable = |key: &Key| may_read(&authorizer, &requests[0].user, access_to(key, "get"));
-        review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable)
+        [running, review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable)].concat()
     })
     .await
     .map_err(Status::internal)

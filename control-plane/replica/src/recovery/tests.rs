@@ -186,10 +186,14 @@ async fn what_was_saved_is_restored_whole_or_not_at_all() {
     };
     replica.save(&view, &mut { copied }).unwrap();
     let other = root.path().join("other");
-    let cut = restore(&other, &mut &saved[..saved.len() - 1], founder(), &DataKeys::default(), Ok::<_, RecoveryError>);
+    let cut = restore(&other, &mut &saved[..saved.len() - 1], founder(), &DataKeys::default(), |view, _| {
+        Ok::<_, RecoveryError>(view)
+    });
     assert!(matches!(cut, Err(RecoveryError::Snapshot(SnapshotError::Damaged { .. }))));
     assert!(!other.exists());
-    let recovered = restore(&other, &mut &saved[..], founder(), &DataKeys::default(), Ok::<_, RecoveryError>).unwrap();
+    let recovered =
+        restore(&other, &mut &saved[..], founder(), &DataKeys::default(), |view, _| Ok::<_, RecoveryError>(view))
+            .unwrap();
     assert_eq!(recovered.generation.relation_to(&replica.generation().unwrap()), GenerationRelation::Later);
     let restored = open(&other, recovered.id).await;
     assert!(restored.view().object(&key("a")).is_some());

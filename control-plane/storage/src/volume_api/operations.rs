@@ -14,7 +14,7 @@ use copepod_apiserver::{AuditNotes, VolumeCaller};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{VolumeApiState, respond};
+use super::{VolumeApiState, respond, running_nodes};
 
 #[derive(Deserialize)]
 pub struct OperationPath {
@@ -28,7 +28,15 @@ pub async fn start(
     Json(request): Json<OperationRequest>,
 ) -> Response {
     note_claims(&request.namespace, &request.spec);
-    respond(service.start(&caller.name, request).await)
+    let mut started = service.start(&caller.name, request.clone()).await;
+
+    if let Ok(plan) = &mut started
+        && request.dry_run
+    {
+        let nodes = running_nodes::left_by_adoption(&service.backups, &request.namespace, &request.spec);
+        plan.hazards.extend(running_nodes::by_node(&service.backups, nodes).await.into_values());
+    }
+    respond(started)
 }
 
 pub async fn cancel(

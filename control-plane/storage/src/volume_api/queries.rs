@@ -5,14 +5,22 @@ use copepod_api::{standby::PromotionRequest, volume_copies::CopyQuery, volume_mo
 use copepod_volume_operations::{VolumeQuery, VolumeReply};
 use serde_json::{Value, json};
 
-use super::{VolumeApiState, respond};
+use super::{VolumeApiState, respond, running_nodes};
 
 pub async fn plan_moves(State(service): VolumeApiState, Json(request): Json<MoveRequest>) -> Response {
     respond(service.ask(VolumeQuery::Moves(request)).await.map(content))
 }
 
 pub async fn plan_promotions(State(service): VolumeApiState, Json(request): Json<PromotionRequest>) -> Response {
-    respond(service.ask(VolumeQuery::Promotions(request)).await.map(content))
+    let mut reply = service.ask(VolumeQuery::Promotions(request.clone())).await;
+
+    // A restore asks only for standbys. It deletes the node, and the review of that has the hazard.
+    if let Ok(VolumeReply::Promotions(plans)) = &mut reply
+        && !request.standbys_only
+    {
+        running_nodes::add_to_promotions(&service.backups, request.node.as_deref(), plans).await;
+    }
+    respond(reply.map(content))
 }
 
 pub async fn list_copies(State(service): VolumeApiState, Json(query): Json<CopyQuery>) -> Response {

@@ -527,6 +527,13 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         json!({"peers": peers, "problem": problem.reduce(|one, other| format!("{one}; {other}"))})
     }
 
+    async fn reaches_peer(&self, name: &str) -> bool {
+        match self.survey.range_of(name) {
+            Some(range) => self.node.reaches(range).await,
+            None => false,
+        }
+    }
+
     fn ports(&self) -> Option<watch::Receiver<NodePortReport>> {
         Some(self.port_report.subscribe())
     }

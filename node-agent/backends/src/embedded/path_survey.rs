@@ -13,7 +13,7 @@ use std::{
 };
 
 use copepod_api::{
-    cidr::IpNet,
+    cidr::{IpNet, Ipv4Net},
     node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, can_fall_back, falls_back, is_encrypted},
 };
 use copepod_base::lock;
@@ -78,6 +78,11 @@ fn is_judged(peer: &SurveyedPeer) -> bool {
 impl PathSurvey {
     pub fn set_nodes(&self, nodes: &PodCidrRoutes) {
         lock(&self.nodes).clone_from(nodes);
+    }
+
+    /// The pod range of a peer.
+    pub fn range_of(&self, peer: &str) -> Option<Ipv4Net> {
+        lock(&self.nodes).mesh.iter().find(|(_, node)| node.name == peer).map(|(range, _)| *range)
     }
 
     pub fn is_down(&self, peer: &str) -> bool {

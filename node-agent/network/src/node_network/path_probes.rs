@@ -65,6 +65,17 @@ impl NodeNetwork {
         join_all(probes).await
     }
 
+    /// Whether the node with this pod range answers a small packet, which takes up to a second and a half.
+    pub async fn reaches(&self, range: Ipv4Net) -> bool {
+        let desired = self.desired.lock().await;
+        // Without a path, the packet would take the default route, and a firewall there could answer in its place.
+        let has_path = desired.has_wireguard || desired.reach.kind_of(range).is_some();
+        drop(desired);
+
+        let Some(own) = self.range().filter(|_| has_path) else { return false };
+        probe::answers((probe::address(own).into(), probe::address(range).into()), SMALL_BYTES, ANSWER_MAX / 2).await
+    }
+
     async fn probe_path(&self, own: Ipv4Net, target: PathProbeTarget, kind: PodPathKind, mtu: u32) -> PathMeasurement {
         let own = if probe::is_standby(target.range) { probe::standby_range(own) } else { own };
         let ends = (probe::address(own).into(), probe::address(target.range).into());

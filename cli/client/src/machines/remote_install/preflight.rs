@@ -1,6 +1,6 @@
 //! Refuses a machine that could not join its cluster, before anything is written to it.
 
-use copepod_api::{k8s_openapi::api::core::v1::Node, shell_word};
+use copepod_api::{hazards::HazardKind, k8s_openapi::api::core::v1::Node, shell_word};
 
 use super::{
     command_line::{InstalledRole, RemoteInstall},
@@ -72,8 +72,9 @@ pub async fn check_names(
             Some(node) if is_ready(&node) => return Err(name_taken("node", &name)),
             Some(_) => {
                 eprintln!("this machine replaces the node {}, which is not ready", plain(&name));
-                let stranded = node_loss::stranded_data(client, &name).await?;
-                wanted.consent.obtain(stranded, async { format!("cluster {}", client.cluster().await) }).await?;
+                let kinds = [HazardKind::StrandsData, HazardKind::StillRuns];
+                let hazards = node_loss::deletion_hazards(client, &name, &kinds).await?;
+                wanted.consent.obtain(hazards, async { format!("cluster {}", client.cluster().await) }).await?;
             }
             None => (),
         }

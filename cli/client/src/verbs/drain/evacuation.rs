@@ -79,7 +79,7 @@ impl NodeEvacuation {
 
         let mut stranded = Vec::new();
         for node in &self.names {
-            stranded.extend(node_loss::stranded_data(client, node).await?);
+            stranded.extend(node_loss::deletion_hazards(client, node, &[HazardKind::StrandsData]).await?);
         }
         for planned in &scope.moves {
             for claim in &planned.claims {
