@@ -145,6 +145,7 @@ pub const ALL: &[Controller] = &[
     storage::local::snapshots::CONTROLLER,
     storage::persistentvolumeclaim::CONTROLLER,
     storage::persistentvolume::CONTROLLER,
+    storage::host_path::CONTROLLER,
     storage::attach::CONTROLLER,
     storage::detach::CONTROLLER,
     storage::attributes_class::CONTROLLER,

@@ -4,6 +4,7 @@ pub mod attach;
 pub mod attributes_class;
 pub mod claim_users;
 pub mod detach;
+pub mod host_path;
 pub mod local;
 pub mod persistentvolume;
 pub mod persistentvolumeclaim;

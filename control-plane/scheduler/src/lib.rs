@@ -39,6 +39,8 @@ use crate::{
     weights::OwnedSet,
 };
 
+pub use crate::filters::volume_binding::needs_first_node;
+
 const NAME: &str = "default-scheduler";
 
 /// Reason of the condition `PodScheduled=False` while a provisioner makes the pod's volumes on the node that was
@@ -149,7 +151,7 @@ impl Scheduler {
                 continue;
             }
             let held = self.reserve_nominated_room(&class.shape);
-            let n_pods = if claims.unbound.is_empty() && !claims.are_exclusive { class.pods.len() } else { 1 };
+            let n_pods = if claims.depends_on_first_pod() { 1 } else { class.pods.len() };
             let mut outcomes = selection::schedule_class(&mut self.table, view, &class.shape, n_pods);
             match &outcomes[..] {
                 [ScheduleResult::Unschedulable(message)] => {

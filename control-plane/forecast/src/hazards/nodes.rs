@@ -95,9 +95,11 @@ fn is_stored_on(spec: &PersistentVolumeSpec, node: &str) -> bool {
     }
 
     let is_directory = spec.local.is_some() || spec.host_path.is_some();
-    is_directory
-        && spec.node_affinity.is_some()
-        && persistent_volumes::is_reachable(spec, node, |label| (label == "kubernetes.io/hostname").then_some(node))
+    let selects = |node: &str| {
+        persistent_volumes::is_reachable(spec, node, |label| (label == "kubernetes.io/hostname").then_some(node))
+    };
+    // An affinity that accepts any name is that of a mount that all machines have.
+    is_directory && selects(node) && !selects("")
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
 #[derive(Default)]
 pub struct VolumeBindingState {
     volumes: Vec<TypedObject<PersistentVolume>>,
-    /// The nodes on which agents make volumes for the claims.
+    /// The nodes on which agents make volumes for the claims, and those on which a `hostPath` PV has its first pod.
     nodes: Vec<String>,
     /// Why no node can take the pods.
     pub obstacle: Option<String>,
@@ -37,7 +37,9 @@ pub struct VolumeBindingState {
     /// The node on which an external provisioner makes a volume that the pods wait for.
     pub awaited: Option<String>,
     /// A claim is `ReadWriteOncePod`: only one pod may use it.
-    pub are_exclusive: bool,
+    are_exclusive: bool,
+    /// A `hostPath` PV will be tied to the node of the first pod.
+    awaits_first_use: bool,
 }
 
 /// A claim without a volume.
@@ -82,6 +84,11 @@ impl VolumeBindingState {
         claims
     }
 
+    /// Whether the place of one pod decides where the others of its class can run.
+    pub fn depends_on_first_pod(&self) -> bool {
+        !self.unbound.is_empty() || self.are_exclusive || self.awaits_first_use
+    }
+
     fn add(&mut self, table: &NodeTable, view: &View, shape: &PodShape, name: &str) -> Result<(), String> {
         let claim = view.get::<PersistentVolumeClaim>(&shape.namespace, name);
         let claim = claim.ok_or_else(|| format!("persistentvolumeclaim \"{name}\" not found"))?;
@@ -108,6 +115,7 @@ impl VolumeBindingState {
             return match view.get::<PersistentVolume>("", &named) {
                 Some(volume) if persistent_volumes::is_bound_to(&claim, &volume) => {
                     let hold = VolumeMarks::of(&volume).pod_hold(name);
+                    self.follow_first_use(table, shape, name, &volume);
                     self.volumes.push(volume);
                     hold.map_or(Ok(()), Err)
                 }
@@ -159,6 +167,20 @@ impl VolumeBindingState {
         Ok(())
     }
 
+    /// Keeps the pods of a `hostPath` PV together until a controller has recorded their node in it.
+    fn follow_first_use(&mut self, table: &NodeTable, shape: &PodShape, claim: &str, volume: &PersistentVolume) {
+        // A pod that names its node, such as that of a DaemonSet, has no choice.
+        if !needs_first_node(volume) || shape.nodes().is_some() {
+            return;
+        }
+
+        let row = table.rows_with_claims(&shape.namespace, &|name| name == claim).next();
+        match row {
+            Some(row) => self.nodes.push(table.name(row).to_string()),
+            None => self.awaits_first_use = true,
+        }
+    }
+
     fn reach(&self, context: &FilterContext<'_>, row: usize) -> bool {
         let name = context.table.name(row);
         self.nodes.iter().all(|node| **node == *name)
@@ -198,6 +220,11 @@ impl UnboundClaim {
     fn has_room(&self, table: &NodeTable, row: usize) -> bool {
         self.room.as_ref().is_none_or(|places| places.iter().any(|place| place.matches(&table.labels[row])))
     }
+}
+
+/// Whether a PV is a directory of a machine, but does not say of which.
+pub fn needs_first_node(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().is_some_and(|spec| spec.host_path.is_some() && spec.node_affinity.is_none())
 }
 
 /// Where a driver that publishes its capacity has enough for a claim.

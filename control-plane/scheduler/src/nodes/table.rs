@@ -249,6 +249,17 @@ impl NodeTable {
         users.next().map(|placed| placed.pod.key.name())
     }
 
+    /// The rows of the nodes with a pod that uses one of these claims, some of them repeatedly.
+    pub fn rows_with_claims<'a>(
+        &'a self,
+        namespace: &'a str,
+        is_wanted: &'a dyn Fn(&str) -> bool,
+    ) -> impl Iterator<Item = usize> + 'a {
+        let crowds = self.crowds.all().filter(move |crowd| crowd.shape.namespace == namespace);
+        let users = crowds.filter(move |crowd| crowd.shape.claims.iter().any(|claim| is_wanted(claim)));
+        users.flat_map(|crowd| crowd.rows().map(|(row, _)| row))
+    }
+
     /// The id of the shape with which a pod was added.
     pub fn shape_of(&self, name: &NamespacedName) -> Option<usize> {
         self.pods.get(name).map(|placed| placed.shape.id())

@@ -282,3 +282,19 @@ fn a_volume_is_made_for_a_node_that_has_its_driver() {
         assert_eq!(claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], with_driver);
     }
 }
+
+#[test]
+fn the_pods_of_a_host_path_follow_the_first() {
+    let mut world = World::read("node n1 | node n2 | pods web 2 claim=c | pods agent 1 claim=c named=n2");
+    let claim = json!({"namespace": "default", "name": "c", "uid": "c"});
+    let volume =
+        json!({"metadata": {"name": "v", "uid": "v"}, "spec": {"claimRef": claim, "hostPath": {"path": "/srv"}}});
+    world.put(Key::new(resource::PERSISTENT_VOLUMES, "", "v"), &volume);
+    world.claim("c", "", "v");
+
+    world.schedule();
+    world.schedule();
+    let node_of = |pod| world.object(resource::PODS, "default", pod)["spec"]["nodeName"].clone();
+    assert!(node_of("web-0").is_string());
+    assert_eq!([node_of("web-1"), node_of("agent-0")], [node_of("web-0"), json!("n2")]);
+}
