@@ -16,6 +16,7 @@ mod node_affinity;
 mod node_pressure;
 mod node_resources;
 pub mod pod_topology_spread;
+pub mod project_volumes;
 mod taint_toleration;
 
 use std::ops::Deref;
@@ -51,7 +52,7 @@ pub const FIXED: &[Score] =
     &[node_affinity::score, taint_toleration::score, node_pressure::score, image_locality::score];
 
 /// Scores that depend on what the pods on the node use now. A placed pod may change them for its own node only.
-pub const CHANGING: &[Score] = &[node_resources::score];
+pub const CHANGING: &[Score] = &[node_resources::score, project_volumes::score];
 
 /// Scores that count other pods on the node and in its topology domains. They are computed in two parts, so they must
 /// skip the counts for which `SchedulingContext::includes` is false, and `SchedulingContext::shared_domains` must list
@@ -64,6 +65,7 @@ pub struct SchedulingContext<'a> {
     pub filters: FilterContext<'a>,
     pub replicas: &'a pod_topology_spread::ReplicaSpreadState,
     pub preferences: &'a PreferredAffinityState,
+    pub project_volumes: &'a project_volumes::ProjectVolumeNodes,
     /// The weight of one pod of the class.
     pub weight: PodWeight,
 }

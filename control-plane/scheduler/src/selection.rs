@@ -34,15 +34,18 @@ pub struct PreFilterState {
     devices: filters::dynamic_resources::DeviceAllocationState,
     replicas: scores::pod_topology_spread::ReplicaSpreadState,
     preferences: scores::PreferredAffinityState,
+    project_volumes: scores::project_volumes::ProjectVolumeNodes,
     weight: PodWeight,
 }
 
 impl PreFilterState {
     pub fn of(table: &NodeTable, view: &View, shape: &PodShape) -> PreFilterState {
+        let claims = filters::volume_binding::VolumeBindingState::of(table, view, shape);
         let mut counts = PreFilterState {
             pods: filters::inter_pod_affinity::InterPodAffinityState::of(table, view, shape),
             spread: filters::pod_topology_spread::TopologySpreadState::default(),
-            claims: filters::volume_binding::VolumeBindingState::of(table, view, shape),
+            project_volumes: scores::project_volumes::ProjectVolumeNodes::of(table, view, &claims),
+            claims,
             volume_limits: filters::node_volume_limits::VolumeLimitState::of(table, view, shape),
             devices: filters::dynamic_resources::DeviceAllocationState::of(view, shape),
             replicas: scores::pod_topology_spread::ReplicaSpreadState::of(table, shape),
@@ -69,7 +72,13 @@ impl PreFilterState {
             volume_limits: &self.volume_limits,
             devices: &self.devices,
         };
-        SchedulingContext { filters, replicas: &self.replicas, preferences: &self.preferences, weight: self.weight }
+        SchedulingContext {
+            filters,
+            replicas: &self.replicas,
+            preferences: &self.preferences,
+            project_volumes: &self.project_volumes,
+            weight: self.weight,
+        }
     }
 
     pub fn placed(&mut self, row: usize) {

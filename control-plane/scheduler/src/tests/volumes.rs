@@ -1,6 +1,6 @@
 //! Pods and their volumes come together.
 
-use copepod_api::{Key, csi, persistent_volumes::LOCAL_PROVISIONER, resource};
+use copepod_api::{Key, compose::PROJECT_LABEL, csi, persistent_volumes::LOCAL_PROVISIONER, resource};
 use insta::assert_snapshot;
 use serde_json::json;
 
@@ -297,4 +297,63 @@ fn the_pods_of_a_host_path_follow_the_first() {
     let node_of = |pod| world.object(resource::PODS, "default", pod)["spec"]["nodeName"].clone();
     assert!(node_of("web-0").is_string());
     assert_eq!([node_of("web-1"), node_of("agent-0")], [node_of("web-0"), json!("n2")]);
+}
+
+/// Schedules pods that each have a new local volume, and returns how many nodes they take. `projects` has a project or
+/// `-` for each of the claims `a`, `b` and `c`.
+fn n_nodes_of_volumes(fixtures: &[&str], projects: [&str; 3]) -> usize {
+    let mut world = World::read("node n1 | node n2 | node n3");
+    world.class();
+    for (name, project) in ["a", "b", "c"].into_iter().zip(projects) {
+        world.claim(name, "local", "");
+        let mut claim = world.object(resource::PERSISTENT_VOLUME_CLAIMS, "default", name);
+        if project != "-" {
+            claim["metadata"]["labels"] = json!({PROJECT_LABEL: project});
+        }
+        world.put(Key::new(resource::PERSISTENT_VOLUME_CLAIMS, "default", name), &claim);
+    }
+
+    for fixture in fixtures {
+        world.add(fixture);
+        world.schedule();
+    }
+    let nodes = world.view.objects(&resource::PODS, None).map(|pod| pod.node.clone().expect("it is scheduled"));
+    std::collections::BTreeSet::from_iter(nodes).len()
+}
+
+#[test]
+fn the_volumes_of_a_project_prefer_one_node() {
+    let at_once = ["pods a 1 claim=a | pods b 1 claim=b | pods c 1 claim=c"];
+    assert_eq!(n_nodes_of_volumes(&at_once, ["shop"; 3]), 1);
+    assert_eq!(n_nodes_of_volumes(&["pods a 1 claim=a", "pods b 1 claim=b"], ["shop"; 3]), 1);
+
+    assert_eq!(n_nodes_of_volumes(&at_once, ["shop", "blog", "wiki"]), 3);
+    assert_eq!(n_nodes_of_volumes(&at_once, ["-"; 3]), 3);
+}
+
+#[test]
+fn requests_and_preferences_outrank_the_volumes_of_a_project() {
+    assert_eq!(n_nodes_of_volumes(&["pods a 1 claim=a cpu=3", "pods b 1 claim=b cpu=3"], ["shop"; 3]), 2);
+    assert_eq!(n_nodes_of_volumes(&["pods a 1 claim=a", "pods b 1 claim=b avoids=a:1"], ["shop"; 3]), 2);
+}
+
+#[test]
+fn stateful_sets_of_a_project_share_a_node_but_their_replicas_do_not() {
+    let mut world = World::read("node n1 | node n2 | node n3");
+    world.class();
+    let mut nodes = Vec::new();
+    for (set, ordinal) in [("db", 0), ("queue", 0), ("db", 1)] {
+        let metadata = json!({"name": set, "namespace": "default", "uid": set, "labels": {PROJECT_LABEL: "shop"}});
+        let spec = json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
+        world.put(Key::new(resource::STATEFUL_SETS, "default", set), &json!({"metadata": metadata, "spec": spec}));
+
+        let (name, claim) = (format!("{set}{ordinal}"), format!("data-{set}-{ordinal}"));
+        world.claim(&claim, "local", "");
+        world.add(&format!("pods {name} 1 claim={claim}"));
+        let mut pod = world.object(resource::PODS, "default", &format!("{name}-0"));
+        pod["metadata"]["ownerReferences"] = json!([{"uid": set, "controller": true}]);
+        world.put(Key::new(resource::PODS, "default", format!("{name}-0")), &pod);
+        nodes.push(world.schedule());
+    }
+    assert_eq!(nodes, ["n1: db0-0", "n1: queue0-0", "n2: db1-0"]);
 }
