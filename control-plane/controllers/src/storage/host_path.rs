@@ -59,7 +59,7 @@ fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {
 }
 
 /// Lists the pods on existing nodes that use the volume, or have used it.
-fn users<'a>(view: &'a View, volume: &PersistentVolume) -> Vec<&'a Arc<Object>> {
+fn users(view: &View, volume: &PersistentVolume) -> Vec<Arc<Object>> {
     let Some(claim) = persistent_volumes::claim_of_volume(volume) else { return Vec::new() };
     let bound = view.bound_volume(claim.namespace(), claim.name());
     if bound.is_none_or(|bound| bound.metadata.name != volume.metadata.name) {
@@ -69,11 +69,11 @@ fn users<'a>(view: &'a View, volume: &PersistentVolume) -> Vec<&'a Arc<Object>> 
     let is_placed =
         |pod: &Object| pod.node.as_deref().is_some_and(|node| view.object(&Key::new(NODES, "", node)).is_some());
     let of_namespace = view.objects(&PODS, Some(claim.namespace()));
-    of_namespace.filter(|pod| is_placed(pod) && claim_users::uses(pod, claim.name())).collect()
+    of_namespace.filter(|pod| is_placed(pod) && claim_users::uses(pod, claim.name())).cloned().collect()
 }
 
 /// Returns the terms that select the nodes with the volume's files. There are none until a pod has a node.
-fn node_selector_terms(users: &[&Arc<Object>]) -> Vec<Value> {
+fn node_selector_terms(users: &[Arc<Object>]) -> Vec<Value> {
     // Each pod of a DaemonSet means the directory of its own node, also on nodes that join later.
     if users.iter().any(|pod| pod.meta.controller().is_some_and(|owner| owner.kind == "DaemonSet")) {
         return vec![json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]})];

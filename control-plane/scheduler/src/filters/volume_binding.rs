@@ -37,7 +37,7 @@ pub struct VolumeBindingState {
     /// The node on which an external provisioner makes a volume that the pods wait for.
     pub awaited: Option<String>,
     /// A claim is `ReadWriteOncePod`: only one pod may use it.
-    are_exclusive: bool,
+    pub are_exclusive: bool,
     /// A `hostPath` PV will be tied to the node of the first pod.
     awaits_first_use: bool,
 }
