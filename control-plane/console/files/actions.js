@@ -250,7 +250,7 @@ export function undo(path, object, { revision, set }) {
   });
 }
 
-const DELETED_FILES = "The files of its volume are deleted too, unless the reclaim policy is Retain. A node keeps the files of a local volume for a day if it has room, and Undo in History brings them back.";
+const DELETED_FILES = "The files of its volume are deleted too, unless the reclaim policy is Retain. A node keeps the files of a local volume for a week if it has room, and Undo in History brings them back.";
 
 export function deleteObject(path, name, then) {
   dialog({

@@ -187,7 +187,7 @@ fn explain_claims(inquiry: &mut Inquiry<'_>, object: &Object, pod: &Pod) {
             None if (inquiry.may_read)(&key) => inquiry.findings.push(
                 Finding::new(Cause::Unschedulable, object, format!("there is no PVC {name}"))
                     .cure(format!(
-                        "if it was deleted, its node keeps a local volume's files for a day: find the deletion with \
+                        "if it was deleted, its node keeps a local volume's files for a week: find the deletion with \
                          `copepod history pvc/{name} -n {} --all`, and run `copepod undo NUMBER`; or an administrator \
                          runs `copepod volume list` and `copepod volume adopt ID`",
                         object.key.namespace()

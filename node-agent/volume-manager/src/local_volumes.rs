@@ -8,6 +8,7 @@ mod markers;
 mod moves;
 mod old_copies;
 pub mod quota;
+mod reclaim;
 mod restores;
 pub mod rounds;
 mod sent_passes;

@@ -6,8 +6,8 @@
 //! | Mark | Default free space | What happens below it |
 //! |---|---|---|
 //! | `warn` | 20 % | An alert fires. |
-//! | `reclaim` | 10 % | What can be recreated or has been set aside is deleted. Large buffered uploads are refused. |
-//! | `refuse` | 4 % | New pushes and copies are refused. |
+//! | `reclaim` | 10 % | What can be recreated or is obsolete is deleted. Large buffered uploads are refused. |
+//! | `refuse` | 4 % | New pushes and copies are refused. The kept files of deleted volumes are removed. |
 //! | `floor` | 2 % | The node reports `DiskPressure`, and evicts a pod if that frees space. |
 //!
 //! A disk larger than 100 GiB has the marks of a 100 GiB disk, because applications need bytes and not percentages.

@@ -88,7 +88,7 @@ fn find_within(review: &WriteReview, steps_max: usize) -> Vec<Hazard> {
 fn of_claim(review: &WriteReview, claim: &Key, volume: &TypedObject<PersistentVolume>) -> Hazard {
     let mut effect = format!("delete the files of the PVC {}/{}", claim.namespace(), claim.name());
     if volume.spec.as_ref().and_then(persistent_volumes::local).is_some() {
-        effect += " (its node keeps them for a day if it has room)";
+        effect += " (its node keeps them for a week if it has room)";
     }
 
     let fix = format!("to keep the files, set the reclaim policy of the PV {} to Retain", volume.key().name());

@@ -88,7 +88,7 @@ pub fn describe_failure(step: &OperationStep<'_, '_>, why: &str) -> String {
         }
         (None, true, _) => format!("{why}; the data is on {to}. {advice}"),
         (None, false, Some(member)) => format!(
-            "{why}; PVC {} was deleted: {from} keeps its files for a day, and `copepod volume adopt {}` brings it back",
+            "{why}; PVC {} was deleted: {from} keeps its files for a week, and `copepod volume adopt {}` brings it back",
             member.claim, member.volume
         ),
         (None, false, None) => format!("{why}; the data stays on {from}"),

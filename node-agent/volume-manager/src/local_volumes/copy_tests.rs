@@ -5,6 +5,7 @@ use copepod_api::{
     volume_copies::{CopySuccessor, StoredCopy},
 };
 use copepod_archive::RestoreOptions;
+use copepod_base::disk::DiskReading;
 
 use super::{old_copies::OLD_COPY_SECONDS, *};
 
@@ -41,6 +42,12 @@ impl Disk {
         copies
     }
 
+    /// Reclaims copies as if this percentage of a disk of 100 MiB were free.
+    fn reclaim_with(&self, percent: u64) {
+        let reading = DiskReading { capacity: 100 << 20, available: percent << 20, ..DiskReading::default() };
+        self.volumes.reclaim(DiskPolicy::default(), &|| Ok(reading)).unwrap();
+    }
+
     fn summary(&self) -> String {
         let words = |copy: &StoredCopy| format!("{:?}:{}", copy.marker.role, copy.marker.generation.unwrap_or(0));
         self.copies().iter().map(words).collect::<Vec<_>>().join(" ")
@@ -66,9 +73,9 @@ fn a_volume_appears_whole_and_its_old_copy_stays_for_a_day() {
     assert_eq!([disk.read("v"), disk.read(".old/v")], [None, Some("first".to_owned())]);
     disk.receive("second").unwrap();
     let now = Timestamp::now().as_second();
-    disk.volumes.remove_old_copies(Some(now + OLD_COPY_SECONDS - 600), &|| false).unwrap();
+    disk.volumes.expire_old_copies(Some(now + OLD_COPY_SECONDS - 600)).unwrap();
     assert_eq!(disk.summary(), "Arriving:0 Moved:5");
-    disk.volumes.remove_old_copies(Some(now + OLD_COPY_SECONDS + 600), &|| false).unwrap();
+    disk.volumes.expire_old_copies(Some(now + OLD_COPY_SECONDS + 600)).unwrap();
     assert_eq!([disk.read(".old/v"), disk.read("v")], [None, Some("second".to_owned())]);
 }
 
@@ -148,7 +155,7 @@ fn a_restore_leaves_the_copy_that_a_move_has_left_on_its_node() {
 #[test]
 fn a_superseded_copy_is_refused_and_outlasts_time_and_a_full_disk() {
     let disk = Disk::new();
-    disk.restore("rows that the backup lacked", 5, false);
+    disk.restore(&"rows that the backup lacked".repeat(10_000), 5, false);
     assert!(disk.volumes.stamp("v", 6, None).is_err(), "the disk is that of yesterday");
     disk.volumes.supersede("v", on_n2(6)).unwrap();
     assert!(disk.volumes.stamp("v", 5, None).is_err(), "the state is that of yesterday");
@@ -157,8 +164,8 @@ fn a_superseded_copy_is_refused_and_outlasts_time_and_a_full_disk() {
     disk.volumes.stamp("v", 7, None).unwrap();
     disk.volumes.retire("v", on_n2(8), &|| Ok(())).unwrap();
     assert_eq!(disk.summary(), "Abandoned:5 Moved:7");
-    disk.volumes.remove_old_copies(None, &|| true).unwrap();
-    disk.volumes.remove_old_copies(Some(i64::MAX), &|| false).unwrap();
+    disk.reclaim_with(0);
+    disk.volumes.expire_old_copies(Some(i64::MAX)).unwrap();
     assert_eq!(disk.summary(), "Abandoned:5");
     disk.volumes.delete_copy("n1", &disk.copies()[0].id, &|| Ok(())).unwrap();
     assert_eq!(disk.summary(), "");
@@ -188,4 +195,48 @@ fn a_deleted_volume_is_kept_unless_it_was_ephemeral() {
         disk.volumes.release("v", None).unwrap();
         assert_eq!((disk.summary().as_str(), disk.read("v")), (left, None));
     }
+}
+
+#[test]
+fn a_deleted_volume_is_kept_for_a_week() {
+    let disk = Disk::new();
+    disk.restore("rows", 5, false);
+    disk.volumes.release("v", None).unwrap();
+
+    let end = Timestamp::now().as_second() + 7 * 24 * 3600;
+    assert!((end - 600..=end).contains(&disk.copies()[0].expires.unwrap().as_second()));
+    for (now, left) in [(end - 600, "Deleted:5"), (end + 600, "")] {
+        disk.volumes.expire_old_copies(Some(now)).unwrap();
+        assert_eq!(disk.summary(), left);
+    }
+}
+
+#[test]
+fn a_deleted_volume_makes_room_last_and_only_if_that_frees_something() {
+    for (n_bytes, at_8_percent, at_3_percent) in
+        [(7, "Replaced:5 Deleted:6", "Replaced:5 Deleted:6"), (1 << 20, "Deleted:6", "")]
+    {
+        let disk = Disk::new();
+        let text = "x".repeat(n_bytes);
+        disk.restore(&text, 5, false);
+        disk.restore(&text, 6, false);
+        disk.volumes.release("v", None).unwrap();
+
+        for (percent, left) in [(11, "Replaced:5 Deleted:6"), (8, at_8_percent), (3, at_3_percent)] {
+            disk.reclaim_with(percent);
+            assert_eq!(disk.summary(), left, "{n_bytes} bytes, {percent} % free");
+        }
+    }
+}
+
+#[test]
+fn small_copies_make_room_if_they_matter_together() {
+    let disk = Disk::new();
+    for generation in 1..=5 {
+        disk.restore(&"x".repeat(40 << 10), generation, false);
+        disk.volumes.release("v", None).unwrap();
+    }
+
+    disk.reclaim_with(3);
+    assert_eq!(disk.copies().len(), 2, "two fit into 0.1 % of the disk");
 }

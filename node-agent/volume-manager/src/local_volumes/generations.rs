@@ -12,7 +12,7 @@ use copepod_base::lock;
 use super::{
     LocalVolumes,
     markers::{CopyPlace, CopyRecord, DirectoryIdentity},
-    old_copies::OLD_COPY_SECONDS,
+    old_copies::expiry,
 };
 
 /// Short enough to type. Two copies of a cluster with the same one are refused, not confused.
@@ -75,7 +75,7 @@ impl LocalVolumes {
         };
         let born = Some(inode.born).filter(|born| *born > 0 && !record.marker.role.is_set_aside());
         let since = record.left_at.or(born.map(|born| (born / 1_000_000_000) as i64));
-        let expires = record.marker.role.expires().then(|| attributes.ctime() + OLD_COPY_SECONDS);
+        let expires = expiry(record.marker.role, &attributes);
         let covers_until = match record.marker.role {
             CopyRole::Live => Some(self.covers_until(&record.handle, &record.marker)),
             _ => record.covers_until,

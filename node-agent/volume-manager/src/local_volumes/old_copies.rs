@@ -1,7 +1,7 @@
 //! The copies that a move, a deletion, a restore or an adoption has made obsolete.
 //!
-//! None is deleted at once. It loses its name, so that no pod can get stale data, and stays in `.old/` for a day, or
-//! until the disk needs its room. The newest one of a volume is `.old/PV`, and earlier ones have a suffix.
+//! None is deleted at once. It loses its name, so that no pod can get stale data, and stays in `.old/` until it expires
+//! or the disk needs its room (`reclaim.rs`). The newest one of a volume is `.old/PV`, and earlier ones have a suffix.
 
 use std::{fs, io, os::unix::fs::MetadataExt, time::Duration};
 
@@ -9,11 +9,7 @@ use copepod_api::{
     Timestamp,
     volume_copies::{CopyMarker, CopyRole},
 };
-use copepod_base::{
-    create_directories,
-    disk::{DiskPolicy, DiskReading},
-    lock, sync_parent,
-};
+use copepod_base::{create_directories, lock, sync_parent};
 
 use super::{
     LocalVolumes,
@@ -24,15 +20,26 @@ use super::{
 /// Long enough for a night and a morning, in which people notice that something is wrong.
 pub(super) const OLD_COPY_SECONDS: i64 = 24 * 60 * 60;
 
-/// A node keeps so many copies for their day. Whoever creates and deletes claims all the time must not slow it down.
+/// The files of a deleted volume exist nowhere else, and may not be missed until after a weekend.
+const DELETED_COPY_SECONDS: i64 = 7 * OLD_COPY_SECONDS;
+
+/// A node keeps so many copies until they expire. Whoever creates and deletes claims all the time must not slow it down.
 const EXPIRING_MAX: usize = 2000;
 
 /// Where a directory is while its files are removed, which may take minutes.
 const DOOMED: &str = ".doomed";
 
+#[derive(PartialEq)]
+pub(super) struct ExpiringCopy {
+    pub place: CopyPlace,
+    pub role: CopyRole,
+    /// In seconds since 1970.
+    pub expires: i64,
+}
+
 impl LocalVolumes {
-    /// How long an old copy stays.
-    pub const OLD_COPY_TIME: Duration = Duration::from_secs(OLD_COPY_SECONDS.unsigned_abs());
+    /// How long an old copy stays at most.
+    pub const OLD_COPY_TIME: Duration = Duration::from_secs(DELETED_COPY_SECONDS.unsigned_abs());
 
     /// Sets the directory `name` aside, if it exists, with what `change` makes of its record. The caller occupies it.
     pub(super) fn set_aside(&self, name: &str, change: impl FnOnce(&mut CopyRecord)) -> io::Result<()> {
@@ -134,7 +141,7 @@ impl LocalVolumes {
         })
     }
 
-    /// Begins the day of a volume's old copies anew. The caller holds `renames`.
+    /// Restarts the time for which a volume's old copies are kept. The caller holds `renames`.
     pub(super) fn renew_old_copies(&self, name: &str) -> io::Result<()> {
         for place in CopyPlace::all_old(&self.dir)? {
             if place.read(&self.dir)?.is_some_and(|record| record.handle == name) {
@@ -149,62 +156,50 @@ impl LocalVolumes {
     /// Removes the copies that have expired by `now`, in seconds since 1970. `None` stands for a clock that cannot
     /// be trusted.
     pub fn expire_old_copies(&self, now: Option<i64>) -> io::Result<()> {
-        self.remove_old_copies(now, &|| false)?;
+        self.remove_doomed()?;
+        let copies = self.expiring()?;
+        for (index, copy) in copies.iter().enumerate() {
+            if now.is_none_or(|now| now <= copy.expires) {
+                if copies.len() - index <= EXPIRING_MAX {
+                    break;
+                }
+                let path = copy.place.directory(&self.dir);
+                tracing::warn!(path = %path.display(), "too many old copies of volumes; deleting one early");
+            }
+            self.remove_expiring(copy)?;
+        }
         now.map_or(Ok(()), |now| self.expire_staged(now))
     }
 
-    /// Returns whether `reclaim_old_copies` would remove a copy. On a disk that is short of space, it first finishes
-    /// the deletions that were interrupted.
-    pub fn has_copy_to_reclaim(&self, policy: DiskPolicy) -> io::Result<bool> {
-        if policy.shortage(DiskReading::of(&self.dir)?) == 0 {
-            return Ok(false);
+    pub(super) fn remove_expiring(&self, copy: &ExpiringCopy) -> io::Result<()> {
+        let renames = lock(&self.renames);
+        // It may have been adopted, or another may have taken its place.
+        if self.expiring_at(copy.place.clone()).as_ref() == Some(copy) {
+            self.doom(&copy.place)?;
         }
-
-        self.remove_doomed()?;
-        Ok(!self.expiring()?.is_empty())
+        drop(renames);
+        self.remove_doomed()
     }
 
-    /// Removes old copies, the oldest first, for as long as their file system is short of space.
-    pub fn reclaim_old_copies(&self, policy: DiskPolicy) -> io::Result<()> {
-        let is_short = || DiskReading::of(&self.dir).is_ok_and(|disk| policy.shortage(disk) > 0);
-        self.remove_old_copies(None, &is_short)
-    }
-
-    pub(super) fn remove_old_copies(&self, now: Option<i64>, is_short: &dyn Fn() -> bool) -> io::Result<()> {
-        self.remove_doomed()?;
-        let copies = self.expiring()?;
-        for (index, (renamed_at, place)) in copies.iter().enumerate() {
-            let path = place.directory(&self.dir);
-            if now.is_none_or(|now| now <= renamed_at + OLD_COPY_SECONDS) {
-                if copies.len() - index <= EXPIRING_MAX && !is_short() {
-                    break;
-                }
-                tracing::warn!(path = %path.display(), "short of room; deleting an old copy of a volume early");
-            }
-            let renames = lock(&self.renames);
-            // It may have been adopted, or another may have taken its place.
-            if self.renamed_at(place) == Some(*renamed_at) {
-                self.doom(place)?;
-            }
-            drop(renames);
-            self.remove_doomed()?;
-        }
-        Ok(())
-    }
-
-    /// The oldest first.
-    fn expiring(&self) -> io::Result<Vec<(i64, CopyPlace)>> {
+    /// Lists the copies in the order in which they expire.
+    pub(super) fn expiring(&self) -> io::Result<Vec<ExpiringCopy>> {
         let places = CopyPlace::all_old(&self.dir)?.into_iter();
-        let mut dated: Vec<_> = places.filter_map(|place| Some((self.renamed_at(&place)?, place))).collect();
-        dated.sort_by_key(|(at, _)| *at);
-        Ok(dated)
+        let mut copies = Vec::from_iter(places.filter_map(|place| self.expiring_at(place)));
+        copies.sort_by_key(|copy| copy.expires);
+        Ok(copies)
     }
 
-    /// When the day of a copy that expires began. The inode knows that also if another version has renamed it.
-    fn renamed_at(&self, place: &CopyPlace) -> Option<i64> {
-        place.read(&self.dir).ok()?.filter(|record| record.marker.role.expires())?;
-        Some(fs::symlink_metadata(place.directory(&self.dir)).ok()?.ctime())
+    fn expiring_at(&self, place: CopyPlace) -> Option<ExpiringCopy> {
+        let role = place.read(&self.dir).ok()??.marker.role;
+        let expires = expiry(role, &fs::symlink_metadata(place.directory(&self.dir)).ok()?)?;
+        Some(ExpiringCopy { place, role, expires })
     }
+}
+
+/// Returns when a copy expires, if it does. Its inode knows when it was set aside, also if another version has done that.
+pub(super) fn expiry(role: CopyRole, directory: &fs::Metadata) -> Option<i64> {
+    let lifetime = if role == CopyRole::Deleted { DELETED_COPY_SECONDS } else { OLD_COPY_SECONDS };
+    role.expires().then(|| directory.ctime() + lifetime)
 }
 
 /// A disk that has no room for a marker needs that of the copy, which its caller then removes.

@@ -297,7 +297,7 @@ fn a_promotion_back_keeps_the_copy_with_the_lost_writes_for_good() {
     node.drop_standby("wal", None, &|| Ok(())).unwrap();
     assert!(disks.markers()[1].is_some(), "it is newer than the leader knows");
     node.drop_standby("wal", Some(Timestamp::MAX), &|| Ok(())).unwrap();
-    node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
+    node.expire_old_copies(Some(i64::MAX)).unwrap();
     let roles: BTreeSet<String> =
         node.list("n2", "", None).unwrap().iter().map(|it| format!("{:?}", it.marker.role)).collect();
     assert_eq!(Vec::from_iter(roles), ["Abandoned", "Live"]);
@@ -311,7 +311,7 @@ fn a_standby_that_a_later_generation_replaces_is_kept_for_good() {
     for (handle, generation) in [("data", 9), ("wal", 5)] {
         node.set_standby_aside(handle, Some(&StandbyMarker { generation, ..StandbyMarker::default() })).unwrap();
     }
-    node.remove_old_copies(Some(i64::MAX), &|| true).unwrap();
+    node.expire_old_copies(Some(i64::MAX)).unwrap();
     let left = node.list("n2", "", None).unwrap();
     assert_eq!(Vec::from_iter(left.iter().map(|it| (it.handle.as_str(), it.marker.generation))), [("data", Some(5))]);
 }

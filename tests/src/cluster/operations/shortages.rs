@@ -162,7 +162,7 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
 
 #[test]
 #[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd"]
-fn a_filling_disk_loses_old_copies_first_then_refuses_pushes_and_stops_no_pod() {
+fn a_filling_disk_refuses_pushes_then_loses_deleted_volumes_and_stops_no_pod() {
     let machine = UserMachine::install(SIZE);
     for version in ["v1", "v2"] {
         release(&machine, version, 1 << 20);
@@ -176,15 +176,15 @@ fn a_filling_disk_loses_old_copies_first_then_refuses_pushes_and_stops_no_pod() 
 
     fill_to(85.0);
     release(&machine, "v3", 1 << 20);
-    assert!(old_copy(&machine).is_some(), "an old copy stays while there is room");
-
-    fill_to(92.0);
-    machine.until("the old copy has made room", || old_copy(&machine).is_none());
 
     fill_to(95.0);
     build_web(&machine, "v4", 30 << 20);
     let refusal = machine.try_run(&["image", "push", "web:latest", "--from", "store"]);
     assert!(!refusal.status.success() && text(&refusal).contains("not enough disk space"), "{}", text(&refusal));
+    assert!(old_copy(&machine).is_some(), "a deleted volume stays until the disk is about to run out");
+
+    fill_to(97.0);
+    machine.until("the old copy has made room", || old_copy(&machine).is_none());
 
     fill_to(99.0);
     machine.until("the node reports the shortage", || {
@@ -208,8 +208,8 @@ fn an_image_that_has_just_become_unused_is_deleted_before_an_old_copy() {
     leave_old_copy(&machine, 40);
     machine.until("the pods are gone", || machine.get(&["pods"])["items"] == json!([]));
 
-    machine.as_root(&format!("fallocate --length {} /var/log/other", machine.bytes_until_percent(91.0)));
-    machine.until("the node has made room", || machine.bytes_until_percent(88.0) > 0);
+    machine.as_root(&format!("fallocate --length {} /var/log/other", machine.bytes_until_percent(97.0)));
+    machine.until("the node has made room", || machine.bytes_until_percent(94.0) > 0);
 
     assert!(old_copy(&machine).is_some());
 }

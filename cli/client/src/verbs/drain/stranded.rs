@@ -54,7 +54,7 @@ fn of_deleted_claim(claim: &Value, volume: &Value, evicted: &[Value]) -> Option<
     let spec = PersistentVolume::from_value(volume).ok()?.spec?;
     let fate = match persistent_volumes::local(&spec) {
         _ if persistent_volumes::is_retained(&spec) => format!("its files stay in the retained PV {name}"),
-        Some(_) => format!("its files will be deleted; for a day, `copepod volume adopt {name}` brings them back"),
+        Some(_) => format!("its files will be deleted; for a week, `copepod volume adopt {name}` brings them back"),
         None => "its files will be deleted".to_owned(),
     };
     Some(format!("PVC {} was deleted, and goes away with pod {pod}: {fate}", named(claim)))
