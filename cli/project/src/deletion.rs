@@ -1,15 +1,15 @@
-//! Limits `copepod delete -f` to the objects of the project that the files belong to.
+//! Limits `copepod delete -f` to the objects of the project that the files belong to, and keeps their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key,
-    json::{at, text},
+    json::{at, has, list_at, text},
     kind::built_in_kinds,
     projects::{APPLIED_BY, ApplySetName, ObjectOwner},
     pulled_images::without_pin,
     releases::{ReleaseHistory, ReleaseOrder, VARIABLES_PREFIX},
-    resource::NAMESPACES,
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
 };
 use copepod_compose::ComposeObject;
 use serde_json::Value;
@@ -88,6 +88,11 @@ pub fn plan_deletion(
     Ok(deletion)
 }
 
+/// Returns the notice for an object that is kept for its data. `namespace` is empty for a cluster-scoped one.
+pub fn kept_notice(label: &str, namespace: &str) -> String {
+    format!("{label} is kept; `{}` deletes its data", deletion_command(label, namespace))
+}
+
 /// Returns the objects of the files, and those that their Compose services no longer stand for. The volumes and the
 /// variables of Compose projects are left out, because `docker compose down` keeps them too.
 fn candidates(namespace: &str, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<DeletionPlan> {
@@ -101,11 +106,7 @@ fn candidates(namespace: &str, checkout: &ProjectCheckout, facts: &ProjectFacts)
 
     let n_manifests = manifests.len();
     for kept in manifests.extract_if(.., |it| it.is_of_compose() && it.kind.name == "PersistentVolumeClaim") {
-        notices.push(format!(
-            "{0} is kept; `copepod delete {0} -n {1}` deletes its data",
-            kept.label(),
-            kept.namespace
-        ));
+        notices.push(kept_notice(&kept.label(), &kept.namespace));
     }
     for kept in manifests.extract_if(.., |it| it.is_of_compose() && it.name.starts_with(VARIABLES_PREFIX)) {
         let command = format!("copepod delete {} -n {}", kept.label(), kept.namespace);
@@ -209,6 +210,11 @@ impl<'a> DeletedProject<'a> {
                 continue;
             }
 
+            if *owner != LiveOwner::Absent && self.has_data(&manifest)? {
+                plan.notices.push(kept_notice(&label, &manifest.namespace));
+                continue;
+            }
+
             if *owner == LiveOwner::Hidden {
                 plan.warnings.push(format!("you may not read {label}, so its project is not checked"));
             }
@@ -218,6 +224,21 @@ impl<'a> DeletedProject<'a> {
 
         plan.is_all_foreign = has_foreign && !deletes_any;
         Ok(())
+    }
+
+    /// Returns whether an object is a volume, or a Namespace with a PVC that outlives its pod.
+    fn has_data(&self, manifest: &ObjectManifest) -> Decided<bool> {
+        let resource = manifest.kind.resource();
+        if resource != NAMESPACES {
+            return Ok([PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES].contains(&resource));
+        }
+
+        let is_lasting = |claim: &Value| {
+            let mut owners = list_at(claim, "metadata.ownerReferences").iter();
+            !has(claim, "metadata.deletionTimestamp") && owners.all(|owner| owner["kind"] != "Pod")
+        };
+        let claims = self.facts.list(&PERSISTENT_VOLUME_CLAIMS, &manifest.name, None)?;
+        Ok(claims.is_some_and(|claims| claims.iter().any(is_lasting)))
     }
 
     fn is_matching_copy(&self, manifests: &[ObjectManifest], owner: &ObjectOwner) -> Decided<bool> {
@@ -417,8 +438,13 @@ impl<'a> DeletedProject<'a> {
 
 fn kept_warning(manifest: &ObjectManifest, reason: &str) -> String {
     let label = manifest.label();
-    let scope = if manifest.namespace.is_empty() { String::new() } else { format!(" -n {}", manifest.namespace) };
-    format!("{label} is kept, because it {reason}; to delete it anyway, run `copepod delete {label}{scope}`")
+    let command = deletion_command(&label, &manifest.namespace);
+    format!("{label} is kept, because it {reason}; to delete it anyway, run `{command}`")
+}
+
+fn deletion_command(label: &str, namespace: &str) -> String {
+    let scope = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
+    format!("copepod delete {label}{scope}")
 }
 
 #[cfg(test)]

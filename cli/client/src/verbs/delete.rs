@@ -1,6 +1,7 @@
 //! `copepod delete`.
 
 mod own_objects;
+mod owners;
 mod requests;
 
 use clap::Args;
@@ -177,9 +178,10 @@ async fn targets(
         project = release;
         let manifests = manifests.into_iter().rev();
         targets.extend(manifests.map(|it| Target::new(it.kind, it.namespace, it.name)));
+        targets = owners::without_owners_of_data(client, targets).await?;
     }
     if delete.what.is_empty() {
-        if targets.is_empty() {
+        if delete.sources.is_empty() {
             return Err(CliError::new("specify what to delete: TYPE/NAME, TYPE NAME..., or -f FILE"));
         }
         return Ok((targets, project));
