@@ -141,6 +141,9 @@ pub struct DeleteOptions {
     pub revision: Option<Revision>,
     /// Why the pod is disrupted; written as its `DisruptionTarget` condition.
     pub disruption: Option<Disruption>,
+    /// The server has reviewed the deletion, and the user has accepted its hazards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reviewed: bool,
 }
 
 /// The `DisruptionTarget` condition of a pod (KEP-3329), written in the same transaction as the deletion.

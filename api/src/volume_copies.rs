@@ -5,6 +5,7 @@
 //! generation before any pod gets the directory. So the copy with the highest generation has the latest writes, and
 //! `verdict` finds it among those that the nodes report.
 
+mod deleted_claims;
 mod ownership;
 mod verdict;
 
@@ -19,6 +20,8 @@ use serde_json::{Value, json};
 
 use crate::{CollectMap, Timestamp, persistent_volumes, volume_state::RestoreHold};
 
+pub use deleted_claims::{DeletedClaim, REVIEWED_DELETION_ANNOTATION};
+pub use ownership::INHERITED_VOLUMES_ANNOTATION;
 pub use verdict::{CopyVerdict, NodeRoll, VolumeRecord, judge};
 
 /// On a node, by its agent: it has, or has had, a directory of local volumes.
@@ -26,6 +29,9 @@ pub const HAS_VOLUMES_ANNOTATION: &str = "local.copepod.io/has-volumes";
 
 /// On a node, by the leader: its copies that no PV uses and that never expire, in words.
 pub const UNUSED_COPIES_ANNOTATION: &str = "local.copepod.io/unused-copies";
+
+/// On a node, by the leader: it keeps the files of a deleted volume, or those that a restore or an adoption has replaced.
+pub const KEEPS_COPIES_ANNOTATION: &str = "local.copepod.io/keeps-copies";
 
 /// A node lists so many copies in one answer.
 pub const COPIES_PER_PAGE: usize = 256;

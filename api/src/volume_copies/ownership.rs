@@ -3,6 +3,11 @@
 use super::{CopyClaim, StoredCopy};
 use crate::Object;
 
+/// On a namespace whose deletion was undone: the handles of the volumes that it had before, separated by commas.
+///
+/// Whoever may write a namespace can lift its Pod Security level and mount a node's disk, so this grants nothing more.
+pub const INHERITED_VOLUMES_ANNOTATION: &str = "local.copepod.io/inherited-volumes";
+
 impl CopyClaim {
     /// Records the UID of the claim's Namespace. The claim must still exist: the namespace that a released PV names
     /// may be a later one.
@@ -33,6 +38,11 @@ impl StoredCopy {
             return false;
         }
 
+        let inherited = namespace.meta.annotations.get(INHERITED_VOLUMES_ANNOTATION);
+        if inherited.is_some_and(|handles| handles.split(',').any(|handle| handle == self.handle)) {
+            return true;
+        }
+
         match &claim.namespace_uid {
             Some(uid) => *uid == namespace.meta.uid,
             None => claim.created.or(self.since) >= namespace.meta.creation_timestamp,
@@ -51,7 +61,10 @@ mod tests {
     const LATER: &str = "2027-01-01T12:00:00Z";
 
     fn namespace() -> Object {
-        let value = json!({"metadata": {"name": "shop", "uid": "new", "creationTimestamp": "2027-01-01T11:00:00Z"}});
+        let value = json!({"metadata": {
+            "name": "shop", "uid": "new", "creationTimestamp": "2027-01-01T11:00:00Z",
+            "annotations": {INHERITED_VOLUMES_ANNOTATION: "pvc-1,pvc-2"},
+        }});
         Object::store(Key::new(NAMESPACES, "", "shop"), &EncodedObject::encode(&value), Revision(1)).unwrap()
     }
 
@@ -69,6 +82,15 @@ mod tests {
         ] {
             let copy: StoredCopy = serde_json::from_value(json!({"marker": {"claim": claim}, "since": since})).unwrap();
             assert_eq!(copy.belongs_to(&namespace()), expected, "{claim} {since}");
+        }
+    }
+
+    #[test]
+    fn a_namespace_inherits_only_the_listed_volumes_of_its_namesake() {
+        for (handle, owner, expected) in [("pvc-2", "shop", true), ("pvc-3", "shop", false), ("pvc-2", "bank", false)] {
+            let marker = json!({"claim": {"namespace": owner, "namespaceUid": "old"}});
+            let copy: StoredCopy = serde_json::from_value(json!({"handle": handle, "marker": marker})).unwrap();
+            assert_eq!(copy.belongs_to(&namespace()), expected, "{handle} of {owner}");
         }
     }
 

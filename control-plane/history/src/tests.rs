@@ -432,6 +432,47 @@ fn an_undo_brings_back_the_claims_that_a_retention_policy_has_deleted() {
 }
 
 #[test]
+fn the_undo_of_a_namespaces_deletion_brings_back_its_claims() {
+    let namespace = Key::new(NAMESPACES, "", "d");
+    let manifest = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "d"}});
+    let fill_and_delete = |recorded: &mut Recorded, claims: &[(&str, &str)]| {
+        recorded.put_all(TxnAuthor::Client, std::slice::from_ref(&namespace), &manifest);
+        for (name, kind) in claims {
+            let owner = json!({"apiVersion": "v1", "kind": kind, "name": "job", "uid": "owner", "controller": true});
+            let claim = json!({
+                "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+                "metadata": {"name": name, "uid": name, "ownerReferences": [owner]},
+                "spec": {"storageClassName": "local", "volumeName": format!("pvc-{name}")},
+            });
+            recorded.put_object(TxnAuthor::System, PERSISTENT_VOLUME_CLAIMS, name, &claim);
+        }
+
+        recorded.delete(TxnAuthor::Client, &namespace);
+        let cause = recorded.view.revision();
+        for (name, _) in claims {
+            recorded.delete(TxnAuthor::System, &Key::new(PERSISTENT_VOLUME_CLAIMS, "d", *name));
+        }
+        cause
+    };
+
+    let mut recorded = with_local_volumes();
+    let cause = fill_and_delete(&mut recorded, &[("data", "Database"), ("job-tmp", "Pod")]);
+    fill_and_delete(&mut recorded, &[("of-a-namesake", "Database")]);
+
+    let (_, steps) = undo(&recorded.past(), cause, &|_| true).unwrap();
+    let actions = Vec::from_iter(steps.iter().map(|step| &step.action));
+    let [UndoAction::Create(created), UndoAction::Create(claim)] = actions[..] else { panic!("{actions:?}") };
+    assert_eq!(created["metadata"]["annotations"]["local.copepod.io/inherited-volumes"], "pvc-data");
+    assert_eq!(claim["metadata"]["annotations"]["local.copepod.io/adopt"], "pvc-data");
+    assert!(claim["metadata"]["ownerReferences"].is_null());
+    assert_eq!(undo(&recorded.past(), cause, &|change| change.key == namespace).err().unwrap().code(), 403);
+
+    recorded.put_all(TxnAuthor::Client, std::slice::from_ref(&namespace), &manifest);
+    let (_, steps) = undo(&recorded.past(), cause, &|_| true).unwrap();
+    assert!(matches!(steps[0].action, UndoAction::JsonPatch(_)) && steps.len() == 2);
+}
+
+#[test]
 fn undo_accepts_only_listed_numbers() {
     let mut recorded = Recorded::new();
     recorded.put(TxnAuthor::System, CONFIG_MAPS, "system", "1");

@@ -4,6 +4,7 @@
 //! every changed object as it was before.
 
 mod helm;
+mod namespaces;
 mod releases;
 mod set_claims;
 mod volumes;
@@ -68,6 +69,14 @@ struct Since {
 impl Since {
     fn add(&mut self, past: &PastReader, txn: PastTxn) {
         let told = format!(" by {} in transaction {}", txn.user, txn.revision);
+
+        // What happened to the claims of a later namespace with the same name is no consequence of the transaction.
+        for change in txn.changes.iter().filter(|it| it.key.resource == resource::NAMESPACES) {
+            if change.kind == PastChangeKind::Created {
+                self.claims.retain(|claim, _| claim.namespace() != change.key.name());
+            }
+        }
+
         if txn.is_system {
             for change in txn.changes.into_iter().filter(|it| it.key.resource == resource::PERSISTENT_VOLUME_CLAIMS) {
                 self.claims.entry(change.key.clone()).or_default().push(change);
@@ -145,6 +154,7 @@ pub fn undo(
             plan.add_loss(past, loss, &txn, &since, may_read)?;
         }
         plan.add(past, change, &since)?;
+        plan.add_contents(past, change, &txn, &since, may_read)?;
     }
 
     // Controllers would repeat their other changes, but what they deleted may be worth restoring.
@@ -198,8 +208,8 @@ impl UndoPlan {
             ClaimLoss::Imminent(key) => key,
             ClaimLoss::Deleted(deletion) => &deletion.key,
         };
-        // The transaction's own change of the claim has its own step.
-        if txn.changes.iter().any(|change| change.key == *key) {
+        // The claim may have a step already, for the transaction's own change of it or of its namespace.
+        if txn.changes.iter().any(|change| change.key == *key) || self.steps.iter().any(|step| step.key == *key) {
             return Ok(());
         }
         match &loss {
@@ -208,14 +218,41 @@ impl UndoPlan {
                 Ok(())
             }
             ClaimLoss::Deleted(deletion) if may_read(deletion) => self.add(past, deletion, since),
-            ClaimLoss::Deleted(_) => {
-                let why = format!(
-                    "transaction {} led to the deletion of PVCs that you have no permission to read, so you cannot undo it",
-                    txn.revision
-                );
-                Err(Status::new(403, "Forbidden", why))
-            }
+            ClaimLoss::Deleted(_) => Err(unreadable_claims(txn)),
         }
+    }
+
+    /// Adds the steps for the PVCs of a namespace that `change` has deleted. They follow the namespace's own step.
+    fn add_contents(
+        &mut self,
+        past: &PastReader,
+        change: &PastChange,
+        txn: &PastTxn,
+        since: &Since,
+        may_read: &dyn Fn(&PastChange) -> bool,
+    ) -> StatusResult<()> {
+        let deletions = namespaces::deleted_claims(past, change, txn, &since.claims)?;
+        if !deletions.iter().all(|deletion| may_read(deletion)) {
+            return Err(unreadable_claims(txn));
+        }
+        namespaces::inherit(past, &change.key, &deletions, &mut self.steps)?;
+
+        for deletion in deletions.into_iter().filter(|it| txn.changes.iter().all(|own| own.key != it.key)) {
+            if past.view.object(&deletion.key).is_some() {
+                self.add(past, deletion, since)?;
+                continue;
+            }
+
+            // Its owners are gone, so the garbage collector would delete it again.
+            let mut claim = as_new(&deletion.key, deletion.before.read()?.unwrap_or_default());
+            remove_fields(&mut claim, "/metadata", &|name| name == "ownerReferences");
+
+            let action = UndoAction::Create(claim);
+            let mut step = UndoStep { key: deletion.key.clone(), version: "v1".to_owned(), action, fields: Vec::new() };
+            self.steps.extend(rebind(past, deletion, &mut step)?);
+            self.steps.push(step);
+        }
+        Ok(())
     }
 
     fn add_conflict(&mut self, key: &Key, why: &str) {
@@ -233,6 +270,14 @@ impl UndoPlan {
         let why = format!("transaction {revision} cannot be undone{cause}:\n  {}", conflicts.join("\n  "));
         Err(Status::new(409, reason, why))
     }
+}
+
+fn unreadable_claims(txn: &PastTxn) -> Status {
+    let why = format!(
+        "transaction {} led to the deletion of PVCs that you have no permission to read, so you cannot undo it",
+        txn.revision
+    );
+    Status::new(403, "Forbidden", why)
 }
 
 /// What to do instead of undoing a change that may have withdrawn a credential.

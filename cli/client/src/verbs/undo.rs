@@ -131,7 +131,7 @@ pub async fn run(undo: UndoArgs, client: &Client, namespace: &str) -> CliResult 
     if objects.iter().any(leaves_files_behind) {
         eprintln!(
             "warning: this undo does not bring back the files of deleted volumes. Nodes keep those of local volumes for a \
-             day: an administrator finds them with `copepod volume list`, and restores each with `copepod volume adopt ID`"
+             week: an administrator finds them with `copepod volume list`, and restores each with `copepod volume adopt ID`"
         );
     }
     // The server tells administrators what follows from it.
@@ -180,8 +180,9 @@ fn outcome(object: &Value) -> &'static str {
     match (object.get("create"), object.get("delete"), holders.iter().any(|plural| object["plural"] == *plural)) {
         (Some(claim), _, true) if claim["spec"]["volumeName"].is_string() => "created, and bound to its previous PV",
         (Some(claim), _, true) if ClaimMarks::of(claim).adopts.is_some() => {
-            "created, with its previous files if their node still has them (it keeps them for a day)"
+            "created, with its previous files if their node still has them (it keeps them for a week)"
         }
+        (Some(_), _, true) if object["plural"] == "namespaces" => "created, with no contents but those listed here",
         (Some(_), _, true) => "created, without its previous contents",
         (Some(_), _, false) => "created",
         (_, Some(_), true) => "deleted, with all its contents",
@@ -193,11 +194,11 @@ fn outcome(object: &Value) -> &'static str {
     }
 }
 
-/// Whether it creates a namespace, or a PVC that gets a new, empty volume.
+/// Whether it creates a PVC that gets a new, empty volume.
 fn leaves_files_behind(object: &Value) -> bool {
     let Some(created) = object.get("create") else { return false };
     let has_files = created["spec"]["volumeName"].is_string() || ClaimMarks::of(created).adopts.is_some();
-    object["plural"] == "namespaces" || object["plural"] == "persistentvolumeclaims" && !has_files
+    object["plural"] == "persistentvolumeclaims" && !has_files
 }
 
 fn not_undone(status: &Status, labels: &[String]) -> CliResult {

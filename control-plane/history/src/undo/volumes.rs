@@ -43,8 +43,8 @@ fn move_back(volume: &Value) -> Option<String> {
     Some(format!("copepod volume move {} -n {} --to {node}", claim.name(), claim.namespace()))
 }
 
-/// The PV of a claim, if its node keeps its files for a day after a deletion.
-fn kept_volume<'a>(past: &PastReader, claim: &'a Value) -> Option<&'a str> {
+/// The PV of a claim, if its node keeps its files after a deletion.
+pub(super) fn kept_volume<'a>(past: &PastReader, claim: &'a Value) -> Option<&'a str> {
     let class = past.view.get::<StorageClass>("", claim["spec"]["storageClassName"].as_str()?)?;
     claim["spec"]["volumeName"].as_str().filter(|_| class.provisioner == LOCAL_PROVISIONER)
 }
@@ -71,7 +71,7 @@ pub(super) fn step(
     let adopt = format!("have an administrator run `copepod volume adopt {volume}`");
     if !current["metadata"]["deletionTimestamp"].is_null() {
         return Ok(Some(Err(format!(
-            "its pods still use it. Delete them and then undo, because its node keeps the files for a day; or {adopt}, which \
+            "its pods still use it. Delete them and then undo, because its node keeps the files for a week; or {adopt}, which \
              does both"
         ))));
     }
@@ -80,7 +80,7 @@ pub(super) fn step(
     }
     if let Some(by) = by {
         return Ok(Some(Err(format!(
-            "it was created again{by}. If it is missing its previous files, {adopt} within a day"
+            "it was created again{by}. If it is missing its previous files, {adopt} within a week"
         ))));
     }
     let mut adopting = current.clone();
