@@ -96,7 +96,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
 
     let mut pending = None;
     if args.output.is_none() {
-        print_plan(client, &history, target, args.keep_variables, &answer.results).await;
+        print_plan(client, &history, target, args.keep_variables, &answer.results, &hazards).await;
 
         // The rollback itself does not wait for the forecast.
         pending = PendingForecast::start(client, &json!(trial)).await;
@@ -243,6 +243,7 @@ async fn print_plan(
     target: &Release,
     keeps_variables: bool,
     results: &[ApplyResult],
+    hazards: &[Hazard],
 ) {
     client.cluster().await.print_plan_heading();
     let spec = &target.spec;
@@ -253,8 +254,10 @@ async fn print_plan(
         Some(number) => format!(" with the variables of release {number}"),
         None => String::new(),
     };
+    let changes_volumes = hazards.iter().any(|hazard| hazard.id.is_of(HazardKind::DetachesData));
+    let data = if changes_volumes { "its volumes differ from the current ones" } else { "data stays as it is" };
     say!(
-        "back to release {} of {}{commit}{variables}; data stays as it is, and no migration runs",
+        "back to release {} of {}{commit}{variables}; {data}, and no migration runs",
         target.origin(),
         history.shown_name()
     );

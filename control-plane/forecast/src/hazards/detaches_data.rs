@@ -25,6 +25,8 @@ use super::WriteReview;
 /// The workloads that continue. A Job does not, and every release may bring a new one.
 const WORKLOADS: [Resource; 4] = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS];
 
+const ROLLBACK_FIX: &str = "to keep using that data, apply the earlier code with the current volumes instead";
+
 /// A container's mount of a PVC. The PVC of a StatefulSet's first pod stands for all of its claim template.
 #[derive(PartialEq)]
 struct ClaimMount<'a> {
@@ -42,6 +44,7 @@ struct WorkloadWrite<'a> {
     workload: &'a Object,
     /// The objects of all requests, if they apply the files of a project.
     applied: Option<&'a BTreeSet<Key>>,
+    is_rollback: bool,
 }
 
 pub fn find(review: &WriteReview) -> Vec<Hazard> {
@@ -51,9 +54,9 @@ pub fn find(review: &WriteReview) -> Vec<Hazard> {
         let key = request.target.key();
         let Some(workload) = review.after.object(&key).filter(|it| !it.meta.is_terminating()) else { continue };
 
-        // A rollback or an undo returns to earlier data on purpose.
+        // An undo returns to earlier data on purpose, whereas a rollback is meant to revert only the code.
         let purpose = &request.options.purpose;
-        if matches!(purpose, Some(TxnPurpose::Rollback(_) | TxnPurpose::Undo(_)))
+        if matches!(purpose, Some(TxnPurpose::Undo(_)))
             || review.before.count_in(&PERSISTENT_VOLUME_CLAIMS, Some(key.namespace())) == 0
             || review.before.object(&key).is_some_and(|old| has_same_mounts(old, workload))
         {
@@ -62,7 +65,8 @@ pub fn find(review: &WriteReview) -> Vec<Hazard> {
 
         let keys = &*all_keys.get_or_insert_with(|| review.requests.iter().map(|it| it.target.key()).collect());
         let applied = matches!(purpose, Some(TxnPurpose::Apply(_))).then_some(keys);
-        hazards.extend(WorkloadWrite { review, workload, applied }.hazards());
+        let is_rollback = matches!(purpose, Some(TxnPurpose::Rollback(_)));
+        hazards.extend(WorkloadWrite { review, workload, applied, is_rollback }.hazards());
     }
     hazards
 }
@@ -134,6 +138,7 @@ impl<'a> WorkloadWrite<'a> {
             None => config_copies::label(&key.resource, key.name()),
         };
 
+        let fix = if self.is_rollback { ROLLBACK_FIX.to_owned() } else { fix };
         let effect = format!("start {workload} with {replacement} at {path}; its data is in the PVC {claim}");
         let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, self.namespace(), &**claim);
         let hidden_effect = "start a workload without its data, which is in a PVC that you may not read";
@@ -469,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_an_accepted_rename_nor_its_rollback_is_a_hazard() {
+    fn an_accepted_rename_is_no_hazard_again_but_its_rollback_is() {
         let running = after(&shop("Retain"), &service("app pg data /data"));
         let rename = service("app pg renamed /data");
         assert_eq!(
@@ -483,6 +488,7 @@ mod tests {
         assert_eq!(ids(&renamed, &previous), ["detaches-data:shop/app-renamed"]);
 
         previous.iter_mut().for_each(|request| request.options.purpose = Some(TxnPurpose::Rollback("app".into())));
-        assert_eq!(ids(&renamed, &previous), [""; 0]);
+        assert_eq!(ids(&renamed, &previous), ["detaches-data:shop/app-renamed"]);
+        assert_eq!(ids(&running, &previous), [""; 0]);
     }
 }
