@@ -3,6 +3,7 @@
 //! Each rule compares the cluster before and after the requests. It returns at once unless a request concerns it, so
 //! that an ordinary deploy pays nothing.
 
+mod deleted_claims;
 mod deletes_data;
 mod detaches_data;
 mod nodes;
@@ -24,6 +25,7 @@ const RULES: &[fn(&WriteReview) -> Vec<Hazard>] = &[
     // Data.
     deletes_data::find,
     detaches_data::find,
+    deleted_claims::find,
 
     // Writers.
     second_writer::hazards,

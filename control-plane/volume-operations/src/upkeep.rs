@@ -51,8 +51,9 @@ impl Upkeep {
         self.survey.run(tasks);
     }
 
-    /// Has the survey ask a node again, because a backup may have found a directory missing there.
-    pub fn note_backup_read(&mut self, node: String) {
+    /// Has the survey ask a node again, because a backup may have found a directory missing there, or a user has deleted
+    /// a copy.
+    pub fn recheck(&mut self, node: String) {
         self.survey.recheck(node);
     }
 }

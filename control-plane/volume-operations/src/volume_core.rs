@@ -66,9 +66,14 @@ impl VolumeCore {
             VolumeEvent::Submitted { id, result } => self.table.end_transaction(id, result),
             VolumeEvent::Progress { id, text } => self.table.update_order(id, |given| given.progress = text),
             VolumeEvent::Filled(id) => self.table.update_order(id, |given| given.is_filled = true),
-            VolumeEvent::Ended { id, result } => self.table.update_order(id, |given| given.result = Some(result)),
+            VolumeEvent::Ended { id, result } => self.table.update_order(id, |given| {
+                given.result = Some(result);
+                if let VolumeOrder::Copy { node, order: CopyOrder::Delete { .. } } = &given.order {
+                    self.upkeep.recheck(node.clone());
+                }
+            }),
             VolumeEvent::Abandoned(id) => self.abandon(id),
-            VolumeEvent::BackupRead { node } => self.upkeep.note_backup_read(node),
+            VolumeEvent::BackupRead { node } => self.upkeep.recheck(node),
         }
     }
 

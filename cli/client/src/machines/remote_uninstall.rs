@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Args;
 use copepod_api::{
-    hazards::{Hazard, HazardKind},
+    hazards::{Hazard, HazardId, HazardKind},
     json::{list_at, text_at},
     shell_word,
 };
@@ -209,6 +209,8 @@ impl Retirement<'_> {
             consent.imply(&[HazardKind::StrandsData]);
             (HazardKind::Downtime, format!("retire {destination}"))
         } else {
+            // The node's kept copies are among the data that the next hazard deletes.
+            consent.specify(HazardId::new(HazardKind::StrandsData, format!("node/{name}")));
             (HazardKind::DeletesData, format!("retire {destination}, and delete its data"))
         };
 

@@ -45,6 +45,11 @@ pub async fn before_submit(front: &ApiFrontend, acceptance: &Acceptance, request
     }
 
     requests[0].options.accepted = hazards.into_iter().map(|hazard| hazard.id.to_string()).collect();
+    for request in requests {
+        if let RequestAction::Delete { options } = &mut request.action {
+            options.is_reviewed = true;
+        }
+    }
     Ok(())
 }
 

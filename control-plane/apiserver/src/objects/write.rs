@@ -286,7 +286,7 @@ fn delete_options(headers: &HeaderMap, bytes: &[u8], query: &Query) -> StatusRes
         propagation,
         uid: preconditions.uid,
         revision,
-        disruption: None,
+        ..DeleteOptions::default()
     };
     Ok((options, is_dry))
 }

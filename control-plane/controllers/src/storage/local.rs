@@ -8,6 +8,7 @@
 
 pub mod clones;
 pub mod created;
+pub(super) mod deletions;
 pub mod size_limit;
 pub mod snapshots;
 pub mod tasks;

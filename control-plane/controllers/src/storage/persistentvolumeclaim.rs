@@ -91,11 +91,14 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             .then(|| pod_that_uses(view, &claim))
         {
             Some(Some(pod)) => plan.because(format!("pod {pod} still uses the PVC")),
-            Some(None) => plan.push(requests::remove_finalizer(
-                &user,
-                claim.object(),
-                persistent_volumes::PVC_PROTECTION_FINALIZER,
-            )),
+            Some(None) => {
+                plan.push(requests::remove_finalizer(
+                    &user,
+                    claim.object(),
+                    persistent_volumes::PVC_PROTECTION_FINALIZER,
+                ));
+                plan.requests.extend(local::deletions::record(view, &claim, now));
+            }
             None => {}
         }
         return plan;

@@ -12,6 +12,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec},
     persistent_volumes,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
+    volume_copies::{DeletedClaim, KEEPS_COPIES_ANNOTATION, UNUSED_COPIES_ANNOTATION},
 };
 use copepod_controllers::nodes::drain::workload;
 use copepod_store::View;
@@ -46,7 +47,29 @@ pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
         let volumes = review.after.objects(&PERSISTENT_VOLUMES, None);
         hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
     }
+    hazards.extend(deleted.iter().filter_map(|node| stranded_copies(review.before, node)));
     hazards
+}
+
+/// Returns the hazard to the copies that a node keeps without a PV. A copy that a move has left has a successor, and
+/// does not count.
+fn stranded_copies(view: &View, node: &Object) -> Option<Hazard> {
+    // The survey's annotations follow a deletion only after a moment. A retained PV has a hazard of its own.
+    let is_kept = |record: DeletedClaim| {
+        let volume = view.object(&Key::new(PERSISTENT_VOLUMES, "", record.handle));
+        volume.is_none_or(|volume| volume.meta.is_terminating() && !record.is_accepted)
+    };
+    let is_listed =
+        [KEEPS_COPIES_ANNOTATION, UNUSED_COPIES_ANNOTATION].iter().any(|it| node.meta.annotations.contains_key(it));
+    if !is_listed && !DeletedClaim::all_on(node).any(is_kept) {
+        return None;
+    }
+
+    let name = node.key.name();
+    let effect = format!("take away the files of deleted or replaced volumes that {name} still keeps");
+    let fix = "`copepod volume list` shows the kept copies; to keep one, adopt it with `copepod volume adopt ID`, and \
+               move its PVC to another node";
+    Some(Hazard::new(HazardKind::StrandsData, format!("node/{name}"), effect).with_fix(fix))
 }
 
 /// Returns the workloads that have ready pods on these nodes, and on no others.
@@ -150,6 +173,18 @@ mod tests {
 
         assert_eq!(deletion(&cluster, "n1"), ["downtime:db", "strands-data:db"]);
         assert_eq!(deletion(&cluster, "n2"), ["strands-data:pair"]);
+    }
+
+    #[test]
+    fn deleting_a_node_strands_the_copies_that_it_keeps() {
+        for annotation in [KEEPS_COPIES_ANNOTATION, UNUSED_COPIES_ANNOTATION] {
+            let mut cluster = Cluster::of("node n1 | node n2", 1);
+            let patch = serde_json::json!({"metadata": {"annotations": {annotation: "true"}}});
+            cluster.submit(&[Request::merge::<Node>(&User::system("admin"), "", "n1", patch)]);
+
+            assert_eq!(deletion(&cluster, "n1"), ["strands-data:node"]);
+            assert!(deletion(&cluster, "n2").is_empty());
+        }
     }
 
     #[test]

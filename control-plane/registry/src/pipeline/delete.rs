@@ -6,9 +6,10 @@ use copepod_api::{
     DeleteOptions, Object, Request, Status, StatusResult, Timestamp, WriteResponse,
     compose::PROJECT_LABEL,
     request::{DeletionPropagation, TxnPurpose},
-    resource::REPLICATION_CONTROLLERS,
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, REPLICATION_CONTROLLERS},
     stops::{STOP_ORDER_FINALIZER, STOP_ORDER_KINDS},
     time::{self, SignedDuration},
+    volume_copies::REVIEWED_DELETION_ANNOTATION,
 };
 use serde_json::{Value, json};
 
@@ -117,6 +118,9 @@ pub(crate) fn delete_object(
     };
     if !terminating {
         (entry.strategy.terminating)(&mut object, options, txn.now);
+    }
+    if options.is_reviewed && !terminating && [NAMESPACES, PERSISTENT_VOLUME_CLAIMS].contains(&live.key.resource) {
+        set_field(&mut object, ["metadata", "annotations", REVIEWED_DELETION_ANNOTATION], json!("true"));
     }
     set_deletion_timestamp(&mut object, since, grace, terminating);
     if is_ready_for_removal(entry, &object) {

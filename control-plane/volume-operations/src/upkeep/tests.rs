@@ -7,7 +7,9 @@ use copepod_api::{
     persistent_volumes,
     resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     standby::{STANDBY_ANNOTATION, StandbyReason, StandbyStatus},
-    volume_copies::{CopyOrder, CopyRole, HAS_VOLUMES_ANNOTATION, StandbyMarker, StoredCopy},
+    volume_copies::{
+        CopyOrder, CopyRole, DeletedClaim, HAS_VOLUMES_ANNOTATION, KEEPS_COPIES_ANNOTATION, StandbyMarker, StoredCopy,
+    },
     volume_operations::VOLUME_OPERATIONS,
     volume_state::{ClaimEdit, ClaimMarks, VolumeEdit, VolumeMarks},
 };
@@ -393,6 +395,32 @@ fn the_adoption_mark_only_reaches_own_copies_or_those_of_an_interrupted_operatio
         let expected = (is_allowed, usize::from(is_allowed));
         assert_eq!((is_waiting, scene.unfinished().len()), expected, "{role:?} of {namespace_uid}");
     }
+}
+
+#[test]
+fn a_node_records_a_deleted_claim_for_as_long_as_it_keeps_the_files() {
+    let mut scene = Scene::new(VolumeEdit::new());
+    let node = |scene: &Scene| scene.view().object(&Key::new(NODES, "", "n1")).unwrap().clone();
+    let recorded = |scene: &Scene| {
+        let node = node(scene);
+        let handles = Vec::from_iter(DeletedClaim::all_on(&node).map(|record| record.handle));
+        (handles.join(" "), node.meta.annotations.contains_key(KEEPS_COPIES_ANNOTATION))
+    };
+
+    // The first volume has a claim again, and the last one was empty.
+    scene.copies.push(StoredCopy { id: "old".to_owned(), ..copy_on("n1", "old", CopyRole::Deleted, 1, "shop") });
+    for handle in ["pv", "old", "empty"] {
+        let [handle, namespace, name] = [handle, "shop", "data"].map(str::to_owned);
+        let record = DeletedClaim { handle, namespace, name, deleted_at: scene.now(), is_accepted: false };
+        scene.put(NODES, "", "n1", record.addition_to(&node(&scene)).unwrap());
+    }
+    scene.run(5);
+    assert_eq!(recorded(&scene), ("old".to_owned(), true));
+
+    scene.copies.pop();
+    scene.upkeep.recheck("n1".to_owned());
+    scene.run(5);
+    assert_eq!(recorded(&scene), (String::new(), false));
 }
 
 #[test]

@@ -162,8 +162,11 @@ fn databases_under_load_come_back_sound_from_every_file_system() {
         }
         let statuses = cluster.get(&["pod", "app"])["status"]["containerStatuses"].clone();
         assert!([0, 1].iter().all(|index| statuses[index]["restartCount"] == 0), "{statuses}");
-        cluster.kubectl("delete pods,pvc --all");
-        // The deleted volumes stay in `.old` for a day, and their markers in `.copies`.
+        cluster.kubectl("delete pods --all");
+        for claim in cluster.items(&["pvc"]) {
+            cluster.ok(&["delete", "pvc", claim["metadata"]["name"].as_str().expect("a name")]);
+        }
+        // The deleted volumes stay in `.old` for a week, and their markers in `.copies`.
         let is_empty =
             || names_in(&storage(&cluster)).iter().all(|name| ["lost+found", ".old", ".copies"].contains(&&**name));
         cluster.until("the volumes and the copies for backups are gone", is_empty);

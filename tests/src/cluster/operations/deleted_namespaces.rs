@@ -121,6 +121,35 @@ fn the_advice_brings_back_pvcs_that_were_deleted_at_different_times() {
 
 #[test]
 #[ignore = "needs root, cluster, kubectl"]
+fn the_files_survive_delete_f_and_return_with_the_undo_of_a_namespaces_deletion() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("shop.yaml").display().to_string();
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
+    fs::write(&file, format!("---\n{namespace}\n---\n{}", database())).unwrap();
+    let apply = ["apply", "-f", &file, "--wait"];
+    cluster.ok(&apply);
+    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "touch", "/data/rows", "/wal/log"]);
+
+    let deleted = cluster.try_run(&["delete", "-f", &file]);
+    assert!(deleted.status.success() && text(&deleted).contains("namespace/shop is kept"), "{}", text(&deleted));
+
+    cluster.kubectl("delete namespace shop");
+    let refusal = cluster.fails(&apply);
+    assert!(refusal.contains("--accept detaches-data:shop/data-db-0"), "{refusal}");
+
+    let history = cluster.ok(&["history", "namespace/shop"]);
+    let deletion = history.lines().find(|line| line.contains("kubectl")).expect(&history);
+    cluster.ok(&["undo", deletion.split_whitespace().next().unwrap()]);
+    cluster.ok(&apply);
+    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "ls", "/data/rows", "/wal/log"]);
+
+    // A preview environment gives up its files, and then begins empty without a flag.
+    cluster.ok(&["delete", "namespace", "shop", "--accept", "deletes-data:shop"]);
+    cluster.ok(&[&apply[..3], &["--dry-run"]].concat());
+}
+
+#[test]
+#[ignore = "needs root, cluster, kubectl"]
 fn each_object_returns_to_its_project() {
     let cluster = LabCluster::up(1, 0);
     let path = |name: &str| cluster.directory().join(name).display().to_string();

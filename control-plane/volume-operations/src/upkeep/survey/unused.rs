@@ -3,18 +3,19 @@
 use std::{collections::BTreeMap, mem, time::Duration};
 
 use copepod_api::{
-    Request,
+    Object, Request,
     k8s_openapi::api::core::v1::Node,
     keep_first,
-    volume_copies::{CopyState, StoredCopy, UNUSED_COPIES_ANNOTATION},
+    volume_copies::{CopyState, DeletedClaim, KEEPS_COPIES_ANNOTATION, StoredCopy, UNUSED_COPIES_ANNOTATION},
     volume_state::VolumeMarks,
 };
+use copepod_store::View;
 use serde_json::json;
 
 use super::listings::{NodeListings, QuestionNumber};
 use crate::{
-    cluster::node_key,
-    inventory::{CopyInventory, CopyUsers},
+    cluster::{bound_claim, node_key},
+    inventory::{CopyInventory, CopyUsers, may_be_last_files},
     orders::VolumeOrder,
     requests::mover,
     turn::Turn,
@@ -29,12 +30,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct UnusedCopies {
-    /// The new annotation of each node, which a later answer than this one has yet to confirm.
-    unconfirmed: BTreeMap<String, (Option<String>, QuestionNumber)>,
+    /// The new annotations of each node, which a later answer than this one has yet to confirm.
+    unconfirmed: BTreeMap<String, (AnnotationChanges, QuestionNumber)>,
 }
 
+/// `None` removes an annotation.
+type AnnotationChanges = BTreeMap<String, Option<String>>;
+
 impl UnusedCopies {
-    /// Lists on each node the copies that only a person can decide on.
+    /// Records on each node which copies it has without a PV.
     pub fn annotate_nodes(
         &mut self,
         turn: &mut Turn<'_>,
@@ -45,20 +49,20 @@ impl UnusedCopies {
         let earlier = mem::take(&mut self.unconfirmed);
         for (name, answer) in &inventory.0 {
             let (Some(node), Ok(copies)) = (turn.view.object(&node_key(name)), answer) else { continue };
-            let text = describe_unused(users, copies);
-            if node.meta.annotations.get(UNUSED_COPIES_ANNOTATION) == text.as_deref() {
+            let changes = annotation_changes(turn.view, users, node, copies);
+            if changes.is_empty() {
                 continue;
             }
 
             let since = match earlier.get(name) {
-                Some((expected, since)) if *expected == text => *since,
+                Some((expected, since)) if *expected == changes => *since,
                 _ => listings.latest_question(),
             };
             if listings.confirm([name], since) {
-                let patch = json!({"metadata": {"annotations": {UNUSED_COPIES_ANNOTATION: text}}});
+                let patch = json!({"metadata": {"annotations": changes}});
                 turn.submit([Request::merge::<Node>(&mover(), "", name, patch)]);
             }
-            self.unconfirmed.insert(name.clone(), (text, since));
+            self.unconfirmed.insert(name.clone(), (changes, since));
         }
     }
 }
@@ -78,6 +82,27 @@ pub fn drop_standbys(turn: &mut Turn<'_>, users: &CopyUsers, inventory: &CopyInv
     }
 }
 
+fn annotation_changes(view: &View, users: &CopyUsers, node: &Object, copies: &[StoredCopy]) -> AnnotationChanges {
+    let is_kept =
+        |copy: &StoredCopy| !copy.is_empty && matches!(users.state_of(copy), CopyState::Deleted | CopyState::Replaced);
+    let mut changes = AnnotationChanges::from([
+        (UNUSED_COPIES_ANNOTATION.to_owned(), describe_unused(users, copies)),
+        (KEEPS_COPIES_ANNOTATION.to_owned(), copies.iter().any(is_kept).then(|| "true".to_owned())),
+    ]);
+    changes.retain(|name, text| node.meta.annotations.get(name) != text.as_deref());
+
+    // A deleted PVC is forgotten when its files are gone, or have a PVC again.
+    for record in DeletedClaim::all_on(node) {
+        let has_files = copies.iter().any(|it| it.handle == record.handle && !it.is_empty && may_be_last_files(it));
+        let claim = users.volumes.get(&record.handle).and_then(|volume| bound_claim(view, volume));
+        if !has_files || claim.is_some_and(|claim| !claim.meta().is_terminating()) {
+            changes.insert(record.annotation_name(), None);
+        }
+    }
+    changes
+}
+
+/// Lists the copies that only a person can decide on.
 fn describe_unused(users: &CopyUsers, copies: &[StoredCopy]) -> Option<String> {
     let mut entries = Vec::new();
     for copy in copies.iter().filter(|copy| !copy.is_empty && users.state_of(copy) == CopyState::Unused) {
@@ -101,7 +126,6 @@ mod tests {
     use copepod_api::{
         EncodedObject, Key, Object, Revision, Timestamp, persistent_volumes, resource::PERSISTENT_VOLUMES,
     };
-    use copepod_store::View;
 
     use super::*;
 

@@ -93,6 +93,7 @@ fn options(options: Option<meta::DeleteOptions>) -> StatusResult<DeleteOptions> 
             message: "Eviction API: evicting".into(),
             also: Vec::new(),
         }),
+        is_reviewed: false,
     })
 }
 
