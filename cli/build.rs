@@ -8,8 +8,6 @@
 //! this, which is the linker of rustup's toolchains on x86-64. The Rust packages of distributions use GNU ld, which cannot.
 //!
 //! The commit is stamped into this crate alone, so that a commit recompiles no other.
-//!
-//! The script first checks for libseccomp: the linker would miss it only after minutes.
 
 use std::{env, fs, path::Path, process::Command};
 
@@ -27,14 +25,6 @@ fn main() {
     let target = env::var("TARGET").unwrap_or_default();
     if target == "x86_64-unknown-linux-gnu" && linker_accepts(FOLD_FUNCTIONS, &target) {
         println!("cargo:rustc-link-arg-bins={FOLD_FUNCTIONS}");
-    }
-    // When cross-compiling, only the linker knows where the libraries are.
-    let is_at_home = env::var("HOST").is_ok_and(|host| host == target) && env::var_os("LIBSECCOMP_LIB_PATH").is_none();
-    if is_at_home && !has_seccomp() {
-        println!(
-            "cargo::error=libseccomp is missing. Debian, Ubuntu: apt-get install libseccomp-dev; Fedora, Alma: dnf install \
-             libseccomp-devel"
-        );
     }
 }
 
@@ -69,12 +59,4 @@ fn linker_accepts(argument: &str, target: &str) -> bool {
     rustc.args(flags.split('\x1f').filter(|flag| !flag.is_empty())).arg(format!("-Clink-arg={argument}"));
 
     fs::write(&source, "fn main() {}").and_then(|()| rustc.output()).is_ok_and(|linked| linked.status.success())
-}
-
-/// Whether a program can be linked with libseccomp. A C compiler is there: this build script was linked with one.
-fn has_seccomp() -> bool {
-    let probe = Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).join("probe.so");
-    let linked =
-        Command::new("cc").arg("-shared").arg("-o").arg(probe).args(["-x", "c", "/dev/null", "-lseccomp"]).output();
-    linked.is_ok_and(|linked| linked.status.success())
 }
