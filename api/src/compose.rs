@@ -30,8 +30,12 @@ pub const COMPLETED: &str = "service_completed_successfully";
 /// The annotation of a workload with the hash of the last pod template whose dependencies were met.
 pub const STARTED_TEMPLATE: &str = "compose.copepod.io/started-template";
 
-/// Names of volumes, with commas. While one is empty, it gets the files that the image has where it is mounted.
+/// Names of volumes, with commas. While one is empty or unchanged, it gets the files that the image has where it is
+/// mounted.
 pub const POPULATE_ANNOTATION: &str = "compose.copepod.io/populate";
+
+/// The reason of a pod's event about such a volume that keeps the files of another image.
+pub const VOLUME_NOT_UPDATED: &str = "VolumeNotUpdated";
 
 /// Followed by the name of a container: `USER` or `USER:GROUP` by their names in the image, instead of the image's own.
 pub const USER_ANNOTATION_PREFIX: &str = "user.compose.copepod.io/";

@@ -29,6 +29,10 @@ pub const PIN_OF: &str = "copepod.io/pin-of";
 /// The annotation of a pin that `apply --build` has pushed: the time of its last push.
 pub const BUILT_AT: &str = "copepod.io/built-at";
 
+/// The annotation `MANIFEST:COMMIT` of a tag: the Git commit at which `image push` ran, which is empty outside a checkout.
+/// It has no meaning once the tag has another manifest.
+pub const PUSHED_FROM: &str = "copepod.io/pushed-from";
+
 /// How many digits of the digest the tag of a pin ends in, and how long a tag may be.
 const PIN_DIGITS: usize = 12;
 pub(crate) const TAG_MAX: usize = 128;

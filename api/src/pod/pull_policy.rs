@@ -9,7 +9,8 @@ use crate::{
     resource::CRON_JOBS,
 };
 
-/// Returns whether a container pulls its tag for each run, as in Kubernetes, and therefore gets no pin.
+/// Returns whether a container's image is chosen for each run, and therefore gets no pin in its template. The run pulls
+/// its tag, as in Kubernetes, unless the live release has pinned that tag for another workload.
 pub fn follows_tag(workload: &Resource, container: &Value) -> bool {
     *workload == CRON_JOBS && pull_policy(container) == "Always"
 }
