@@ -42,13 +42,13 @@ pub type EngineLookup = Result<StoredImage, String>;
 struct InspectedImage {
     id: Digest,
     repo_tags: Option<Vec<String>>,
-    #[serde(rename = "RootFS")]
+    #[serde(rename = "RootFS", default)]
     root_fs: InspectedLayers,
-    /// Only the containerd store has it.
+    /// Only the containerd store has it, and only from API 1.48, where `push` and `save` both have `--platform`.
     descriptor: Option<serde::de::IgnoredAny>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectedLayers {
     #[serde(default)]
@@ -97,6 +97,7 @@ impl ImageEngine {
         }
 
         let mut expected = ExpectedPush::default();
+        let platform = platform_flag(inspected.as_ref(), staging);
         let mut _tag = None;
         if self == ImageEngine::Docker {
             // Docker would delete an image whose only tag is the temporary one.
@@ -116,7 +117,8 @@ impl ImageEngine {
         }
 
         let n_in_cluster = expected.n_in_cluster;
-        let Some(root) = self.push_once(&registry, image, expected).await? else { return Ok(None) };
+        let platform = platform.as_deref();
+        let Some(root) = self.push_once(&registry, image, platform, expected).await? else { return Ok(None) };
         let exported = staging.exported_image(&root, image).map_err(|error| CliError::new(error.to_string()))?;
 
         let unread = staging.unread_layers(&exported);
@@ -126,7 +128,7 @@ impl ImageEngine {
 
         // The engine has skipped layers that turn out to be needed.
         let expected = ExpectedPush { only: Some(unread.into_iter().collect()), n_in_cluster };
-        let Some(root) = self.push_once(&registry, image, expected).await? else { return Ok(None) };
+        let Some(root) = self.push_once(&registry, image, platform, expected).await? else { return Ok(None) };
         Ok(staging.exported_image(&root, image).ok().filter(|exported| staging.unread_layers(exported).is_empty()))
     }
 
@@ -146,6 +148,11 @@ impl ImageEngine {
         }
     }
 
+    /// Returns whether this engine is Docker, and has an image of this name.
+    pub async fn has_docker_image(self, image: &str) -> bool {
+        self.inspect(image).await.is_some()
+    }
+
     /// Only Docker's images are inspected. The other engines ask for each layer by its uncompressed digest.
     async fn inspect(self, image: &str) -> Option<InspectedImage> {
         if self != ImageEngine::Docker {
@@ -159,11 +166,14 @@ impl ImageEngine {
         self,
         registry: &LoopbackRegistry,
         image: &str,
+        platform: Option<&str>,
         expected: ExpectedPush,
     ) -> CliResult<Option<Digest>> {
         let destination = format!("docker://{}", registry.image);
-        let arguments = match self {
-            ImageEngine::Docker => vec!["push", "--quiet", &registry.image],
+        let arguments: Vec<&str> = match self {
+            ImageEngine::Docker => {
+                ["push", "--quiet"].into_iter().chain(platform).chain([registry.image.as_str()]).collect()
+            }
             // Other formats, which the user may have configured, drop the image's `HEALTHCHECK`.
             _ => vec![
                 "push",
@@ -186,12 +196,19 @@ impl ImageEngine {
     /// Has the engine write the complete image to a pipe, and keeps the layers that the cluster is missing. The outer
     /// error is a fault of the image.
     pub async fn save_into(self, staging: &ImageStaging, image: &str) -> CliResult<EngineLookup> {
+        let platform = platform_flag(self.inspect(image).await.as_ref(), staging);
         let store = staging.store.clone();
         let image = image.to_owned();
-        detached(move || self.save(&store, &image)).await?
+
+        detached(move || match self.save(&store, &image, platform.as_deref())? {
+            // If the image has only another platform, an export without the flag shows which one.
+            Err(reason) if platform.is_some() => Ok(self.save(&store, &image, None)?.or(Err(reason))),
+            found => Ok(found),
+        })
+        .await?
     }
 
-    fn save(self, store: &BlobStore, image: &str) -> CliResult<EngineLookup> {
+    fn save(self, store: &BlobStore, image: &str, platform: Option<&str>) -> CliResult<EngineLookup> {
         let program = self.program();
         let stderr_path = store.dir().join("stderr");
         let errors = fs::File::create(&stderr_path).context(stderr_path.display())?;
@@ -199,7 +216,7 @@ impl ImageEngine {
         let mut command = Command::new(program);
         match self {
             ImageEngine::Buildah => command.args(["push", "--quiet", image, "docker-archive:/dev/stdout"]),
-            _ => command.args(["save", image]),
+            _ => command.arg("save").args(platform).arg(image),
         };
         let mut child = match command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors).spawn() {
             Ok(child) => child,
@@ -231,4 +248,11 @@ impl ImageEngine {
             _ => format!("{}: {error}", self.program()),
         }
     }
+}
+
+/// Returns the flag that exports an image for the cluster. Without it, Docker's containerd store exports the engine's own
+/// platform, or fails if it has only another. The other stores have one platform for each name.
+fn platform_flag(inspected: Option<&InspectedImage>, staging: &ImageStaging) -> Option<String> {
+    let has_platforms = inspected.is_some_and(|image| image.descriptor.is_some());
+    has_platforms.then(|| format!("--platform=linux/{}", staging.store.platform.architecture))
 }
