@@ -44,6 +44,7 @@ use copepod_api::{
         pod_template,
     },
     json::list,
+    pushed_images,
 };
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -275,6 +276,11 @@ impl<'a> Project<'a> {
             Ok(Some(image)) => image.to_owned(),
             _ => format!("{}-{}", self.model.name, service.key.to_lowercase()),
         }
+    }
+
+    /// Returns whether an image was pushed to the namespace, or was just built for it.
+    fn is_pushed(&self, image: &str) -> bool {
+        pushed_images::key_of("", image).is_some_and(|key| self.live("PushedImage", key.name()).is_some())
     }
 
     /// The object that the cluster has.

@@ -221,14 +221,49 @@ pub struct RemovedFiles {
 }
 
 /// An image to build.
-#[derive(PartialEq)]
+#[derive(Default)]
 pub struct ComposeBuild {
     pub image: String,
-    /// For `build` of Docker, Podman or Buildah, with the context last.
-    pub arguments: Vec<String>,
-    /// A Dockerfile for its standard input.
+    /// Further names for the result, which only the engine gets.
+    pub tags: BTreeSet<String>,
+    /// False for the image of a service that is not enabled, and is built only as the context of another.
+    pub is_deployed: bool,
+    /// The images of the services in `depends_on`.
+    pub after: BTreeSet<String>,
+    pub recipe: BuildRecipe,
+}
+
+/// Everything that decides the result of a build.
+#[derive(Default, PartialEq)]
+pub struct BuildRecipe {
+    /// An absolute path or a URL.
+    pub context: String,
+    pub dockerfile: Option<String>,
+    /// A Dockerfile for the builder's standard input.
     pub input: Option<String>,
-    pub architecture: Option<String>,
+    pub target: Option<String>,
+    /// The build arguments.
+    pub variables: BTreeMap<String, String>,
+    /// The additional contexts by name. Another service is given as its image, after `IMAGE_SCHEME`.
+    pub contexts: BTreeMap<String, String>,
+    /// The other settings, as flags that Docker, Podman and Buildah all take.
+    pub flags: Vec<String>,
+    /// Whether each build asks the registries for its base images.
+    pub pulls: bool,
+    /// Each cache has the form `type=TYPE,NAME=VALUE`.
+    pub cache_from: Vec<String>,
+    pub cache_to: Vec<String>,
+    pub uncached_stages: Vec<String>,
+    pub entitlements: Vec<String>,
+    /// The architectures that the file allows. It is empty if the file specifies none.
+    pub architectures: Vec<String>,
+    /// The architecture of the project's earlier builds.
+    pub previous_architecture: Option<String>,
+}
+
+impl BuildRecipe {
+    /// The beginning of a context that is an image.
+    pub const IMAGE_SCHEME: &str = "docker-image://";
 }
 
 /// Local files to send to a PVC before the services are applied.

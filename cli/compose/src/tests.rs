@@ -2,6 +2,7 @@
 
 mod applied;
 mod binds;
+mod builds;
 mod lifecycle;
 mod machine;
 mod secrecy;
@@ -84,7 +85,7 @@ fn converted_in(live: &[Value], text: &str) -> Value {
             let new_seeds = seeds.iter().filter(|it| it.is_new);
             let mut all = json!({
                 "warnings": lines(&project.warnings), "obsolete": labels(&obsolete), "orphans": labels(&orphans), "conflicts": conflicts,
-                "builds": builds.iter().map(|it| format!("{} {}", it.image, it.arguments.join(" "))).collect::<Value>(),
+                "builds": builds.iter().map(build_summary).collect::<Value>(),
                 "seeds": new_seeds.map(|it| json!([it.directory.to_str(), it.pod])).collect::<Value>(),
             });
             for files in removed_files {
@@ -97,6 +98,16 @@ fn converted_in(live: &[Value], text: &str) -> Value {
             all
         }
     }
+}
+
+fn build_summary(build: &ComposeBuild) -> Value {
+    let recipe = &build.recipe;
+    json!({
+        "image": build.image, "isDeployed": build.is_deployed, "after": build.after, "context": recipe.context,
+        "dockerfile": recipe.dockerfile, "target": recipe.target, "variables": recipe.variables, "flags": recipe.flags,
+        "contexts": recipe.contexts, "caches": [recipe.cache_from, recipe.cache_to],
+        "architectures": recipe.architectures, "previous": recipe.previous_architecture,
+    })
 }
 
 /// A project with the service `web`, which has these keys in line 2.
@@ -276,15 +287,6 @@ fn keys_without_a_counterpart_are_named_with_their_lines() {
         let start = format!("compose.yaml:{place}: not supported and ignored for web; ");
         assert!(warning.as_str().unwrap().starts_with(&start), "{warning}");
     }
-}
-
-#[test]
-fn images_are_built_in_the_order_of_the_file() {
-    let all = web("build: .", "  app: {image: app, build: app}");
-    assert_eq!(all["builds"], json!(["web -- /shop", "app -- /shop/app"]), "{all}");
-
-    let all = web("build: .", "  app: {build: {additional_contexts: {base: 'service:web'}}}");
-    assert!(all["errors"][0].as_str().unwrap().contains("put that service first"), "{all}");
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Builds images with the engines of this machine, pushes them to a cluster, and stores logins for registries.
 
+mod build_flags;
+mod build_order;
 pub mod builders;
+mod dockerfile;
 pub mod engine;
 pub mod login;
 mod loopback_registry;

@@ -64,7 +64,7 @@ pub struct Apply {
     /// Create the namespace first if it does not exist
     #[arg(long, conflicts_with = "dry_run")]
     create_namespace: bool,
-    /// Resolve all image tags again and deploy the images that have changed
+    /// Resolve all image tags again and deploy the images that have changed. With --build, also update base images
     #[arg(long)]
     pull: bool,
     /// Build and push the Compose file's images before applying it (implies --wait)
@@ -106,7 +106,7 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         deploy::print_local_inputs(&variables);
 
         // The review needs the built images. Their push moves no tag, so it changes nothing that runs.
-        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder).await?;
+        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder, apply.pull).await?;
         builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         *lock(&hint) = None;
         send_and_wait(&apply, &intent, &checkout, client, |notice| *lock(&hint) = Some(notice)).await

@@ -8,7 +8,7 @@ use copepod_api::{
 };
 use serde_json::{Value, json};
 
-use super::{Pod, Project, list, push, replacement};
+use super::{Pod, Project, image_volumes, list, push, replacement};
 use crate::{Checked, tree::YamlNode};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -18,9 +18,13 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 /// The label to which the pod affinity of templates from version 0.4.0 and earlier refers.
 const VOLUMES_LABEL: &str = "compose.copepod.io/volumes";
 
-pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
+pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked {
     let service = pod.service;
-    if let Some(architecture) = architecture(service)? {
+    let architecture = match service.text_at("platform")? {
+        Some(platform) => architecture_of(platform),
+        None => pushed_architecture(project, service),
+    };
+    if let Some(architecture) = architecture {
         pod.spec["nodeSelector"][ARCHITECTURE] = json!(architecture);
     }
     let mut expressions = Vec::new();
@@ -55,9 +59,39 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) -> Checked {
 }
 
 pub(super) fn architecture(service: &YamlNode) -> Checked<Option<&str>> {
+    Ok(service.text_at("platform")?.and_then(architecture_of))
+}
+
+pub(super) fn architecture_of(platform: &str) -> Option<&str> {
     // WebAssembly runs on every architecture, by the service's `runtime`.
-    let platform = service.text_at("platform")?.filter(|platform| !platform.starts_with("wasi"));
-    Ok(platform.and_then(|platform| platform.split('/').nth(1)).map(go_architecture))
+    platform.split('/').nth(1).filter(|_| !platform.starts_with("wasi")).map(go_architecture)
+}
+
+/// Returns the architecture on which a built image runs now. A new one follows the project's other builds, with which
+/// it may share a base or a volume.
+pub(super) fn previous_architecture<'a>(project: &Project<'a>, image: &str) -> Option<&'a str> {
+    let services = || project.services.iter().copied().filter(|it| it.peek("platform").is_none());
+    let users = services().filter(|service| project.image_of(service) == image);
+    let others = services().filter(|service| service.peek("build").is_some());
+    users.chain(others).find_map(|service| live_architecture(project, service))
+}
+
+/// Returns the architecture of a pod's pushed images, which have only one. A running service gets it with its next
+/// change, because adding it would restart the service.
+fn pushed_architecture<'a>(project: &mut Project<'a>, service: &'a YamlNode) -> Option<&'a str> {
+    let member = project.members(service).into_iter().find(|it| project.is_pushed(&project.image_of(it)))?;
+    let live = live_architecture(project, service);
+    if !replacement::gets_new_pods(project, service) {
+        return live;
+    }
+
+    let image = project.image_of(member);
+    image_volumes::look_up(project, member, &image).and_then(|metadata| metadata.architecture.as_deref()).or(live)
+}
+
+fn live_architecture<'a>(project: &Project<'a>, service: &YamlNode) -> Option<&'a str> {
+    let templates = replacement::live_templates(project, service);
+    templates.into_iter().find_map(|template| at(template, "spec.nodeSelector")[ARCHITECTURE].as_str())
 }
 
 /// `None` for what only nodes of a swarm have, such as a role.

@@ -18,7 +18,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     Ok(())
 }
 
-fn parse(entry: &YamlNode) -> Checked<Ulimit> {
+pub(super) fn parse(entry: &YamlNode) -> Checked<Ulimit> {
     if Ulimit::default_hard(&entry.key).is_none() {
         return Err(entry.message("unknown ulimit; use a name such as nofile, nproc or memlock"));
     }

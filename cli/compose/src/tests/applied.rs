@@ -191,10 +191,10 @@ fn a_build_becomes_arguments_and_a_new_push_runs_a_job_again() {
         "build: app",
         "== override.yaml\nservices: {web: {build: {dockerfile: Prod, args: [SET, UNSET, A=1], target: t}}}",
     );
-    assert_eq!(
-        all["builds"],
-        json!(["web --file=/shop/app/Prod --build-arg=A=1 --build-arg=SET=set --target=t -- /shop/app"])
-    );
+    let build = &all["builds"][0];
+    assert_eq!([&build["context"], &build["dockerfile"], &build["target"]], ["/shop/app", "/shop/app/Prod", "t"]);
+    assert_eq!(build["variables"], json!({"A": "1", "SET": "set"}));
+
     let job = |manifest: &str| {
         let name = copepod_api::pushed_images::key_of("", "web").unwrap().name().to_owned();
         let image = json!({"kind": "PushedImage", "metadata": {"name": name}, "spec": {"manifest": manifest}});

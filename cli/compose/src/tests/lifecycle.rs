@@ -14,7 +14,7 @@ fn deployment(live: &[Value], keys: &str) -> Value {
     deployment_with(images.into(), live, keys)
 }
 
-fn deployment_with(image_volumes: MetadataByImage, live: &[Value], keys: &str) -> Value {
+pub(super) fn deployment_with(image_volumes: MetadataByImage, live: &[Value], keys: &str) -> Value {
     let text = format!("services: {{web: {{{keys}}}}}");
     let project = ComposeProject {
         files: vec![("compose.yaml", text.as_str())],

@@ -5,7 +5,7 @@ use crate::tree::{YamlNode, YamlValue};
 pub const PROVIDER: &str = "run the service from an `image`, or pass the address of an outside one in `environment`";
 
 /// Keys that only describe something, tune performance, or serve Docker's own tools.
-const HARMLESS_KEYS: &str = "app_protocol attach cache_from cache_to cpu_count cpu_percent cpu_period cpu_shares \
+const HARMLESS_KEYS: &str = "app_protocol attach cpu_count cpu_percent cpu_period cpu_shares \
     develop enable_ipv4 gw_priority isolation labels mem_swappiness oom_score_adj priority provenance sbom";
 
 /// The alternatives by key, or by `PARENT.*` or `SECTION.KEY`. The first match counts.

@@ -10,11 +10,13 @@ use std::{
 
 use clap::ValueEnum;
 use copepod_api::pushed_images;
-use copepod_compose::ComposeBuild;
+use copepod_compose::{BuildRecipe, ComposeBuild};
 use copepod_oci::{Reference, StoredImage};
 use futures::future;
 
 use super::{
+    build_flags::{BuildFlags, BuilderDialect},
+    build_order::{self, PlannedBuild},
     detached,
     engine::ImageEngine,
     push::ImagePush,
@@ -30,15 +32,20 @@ use crate::{
 /// What `docker info` reports as the type of its storage driver if it uses the containerd store.
 const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
 
+/// Selects the builder of `docker build`, which ignores `docker buildx use`.
+const BUILDER_VARIABLE: &str = "BUILDX_BUILDER";
+
 /// Builds and pushes images, and returns the manifest of each by its complete name. Nothing is pushed unless all builds
 /// succeed, so that a later apply does not roll out half of a release. No tag moves, because the release does that.
+/// With `pulls`, every build asks the registries for its base images.
 pub async fn build_and_push(
     client: &Client,
     namespace: &str,
     builds: &[ComposeBuild],
     chosen: Option<ImageEngine>,
+    pulls: bool,
 ) -> CliResult<BTreeMap<String, String>> {
-    let Some(first) = builds.first() else { return Ok(BTreeMap::new()) };
+    let Some(first) = builds.iter().find(|build| build.is_deployed) else { return Ok(BTreeMap::new()) };
     let (push, builder) =
         future::join(ImagePush::begin(client, namespace, &first.image, None), ImageBuilder::find(chosen)).await;
     let mut push = push?;
@@ -46,22 +53,26 @@ pub async fn build_and_push(
 
     push.skip_known_layers()?;
     let node_architecture = push.staging.store.platform.architecture.clone();
+    let planned = build_order::plan(builds, &node_architecture, read_dockerfile).map_err(CliError::new)?;
 
-    let mut built = Vec::new();
-    for alike in group_alike(builds) {
-        let architecture = alike[0].architecture.as_ref().unwrap_or(&node_architecture);
-        push.staging.set_architecture(architecture);
-        built.push((builder.build(&alike, &push.staging).await?, architecture, alike));
+    let mut built: Vec<(&PlannedBuild, BuiltImage)> = Vec::new();
+    for build in &planned {
+        push.staging.set_architecture(build.architecture);
+        let invocation = builder.prepare(build, &built, pulls || build.recipe.pulls).await?;
+        built.push((build, builder.build(build, &invocation, &push.staging).await?));
     }
 
     let mut manifests = BTreeMap::new();
-    for (result, architecture, alike) in &built {
-        push.staging.set_architecture(architecture);
-        let image = stage(&mut push, builder.engine, result, &alike[0].image).await?;
+    for (planned, result) in &built {
+        let deployed: Vec<&ComposeBuild> = planned.alike.iter().copied().filter(|build| build.is_deployed).collect();
+        let Some(first) = deployed.first() else { continue };
+
+        push.staging.set_architecture(planned.architecture);
+        let image = stage(&mut push, builder.engine, result, &first.image).await?;
         let store = push.staging.store.clone();
         let manifest = image.manifest.to_string();
 
-        for build in alike {
+        for build in deployed {
             let name: Reference = build.image.parse().context(&build.image)?;
             let pin = pushed_images::pinned(&build.image, &manifest);
             push.send(&store, &image, &name, &pin.unwrap_or_else(|| name.to_string())).await?;
@@ -71,19 +82,14 @@ pub async fn build_and_push(
     Ok(manifests)
 }
 
-/// Groups the builds that differ only in the name of their image.
-fn group_alike(builds: &[ComposeBuild]) -> Vec<Vec<&ComposeBuild>> {
-    let mut groups: Vec<Vec<&ComposeBuild>> = Vec::new();
-    for build in builds {
-        let is_alike = |other: &ComposeBuild| {
-            other.arguments == build.arguments && other.input == build.input && other.architecture == build.architecture
-        };
-        match groups.iter_mut().find(|group| is_alike(group[0])) {
-            Some(group) => group.push(build),
-            None => groups.push(vec![build]),
-        }
-    }
-    groups
+/// Returns `None` for a remote context, and for a file whose absence the builder will report.
+fn read_dockerfile(recipe: &BuildRecipe) -> Option<String> {
+    let read = |path: &Path| fs::read(path).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let context = Path::new(&recipe.context);
+    recipe.input.clone().or_else(|| match &recipe.dockerfile {
+        Some(file) => read(&context.join(file)),
+        None => ["Dockerfile", "dockerfile", "Containerfile"].iter().find_map(|name| read(&context.join(name))),
+    })
 }
 
 /// Brings a built image into the staging directory, unless the build has done so.
@@ -104,10 +110,18 @@ async fn stage(
 
 struct ImageBuilder {
     engine: ImageEngine,
-    /// Whether `docker build` is buildx.
-    is_buildx: bool,
+    /// The builder in the engine.
+    dialect: BuilderDialect,
+    /// Whether `BUILDX_BUILDER` selects a builder outside the engine.
+    has_separate_builder: bool,
     /// Whether a build also writes its layers into the staging directory. That works wherever the engine runs.
     exports_layers: bool,
+}
+
+/// How one build is run.
+struct BuildInvocation {
+    dialect: BuilderDialect,
+    arguments: Vec<String>,
 }
 
 struct BuiltImage {
@@ -115,7 +129,7 @@ struct BuiltImage {
     reference: String,
     exported: Option<StoredImage>,
     /// Docker cannot always save the ID that it reports, so its `reference` is a unique tag.
-    _tag: Option<TemporaryTag>,
+    tag: Option<TemporaryTag>,
 }
 
 impl ImageBuilder {
@@ -123,20 +137,10 @@ impl ImageBuilder {
     async fn find(chosen: Option<ImageEngine>) -> CliResult<ImageBuilder> {
         let mut reasons = Vec::new();
         for &engine in ImageEngine::value_variants().iter().filter(|it| chosen.is_none_or(|chosen| chosen == **it)) {
-            let help = async {
-                match engine {
-                    ImageEngine::Docker => engine.try_run(&["build", "--help"]).await,
-                    _ => None,
-                }
-            };
-            let (info, help) = future::join(engine.output(&["info"]), help).await;
-            let mentions = |output: &[u8], text: &str| String::from_utf8_lossy(output).contains(text);
-
+            let (info, help) = future::join(engine.output(&["info"]), engine.try_run(&["build", "--help"])).await;
             match info {
                 Ok(info) if info.status.success() || chosen.is_some() => {
-                    let is_buildx = help.is_some_and(|help| mentions(&help, "--load"));
-                    let exports_layers = is_buildx && mentions(&info.stdout, CONTAINERD_STORE);
-                    return Ok(ImageBuilder { engine, is_buildx, exports_layers });
+                    return Ok(ImageBuilder::of(engine, &info.stdout, &help.unwrap_or_default()).await);
                 }
                 Ok(info) => reasons.push(format!(
                     "{} info: {}",
@@ -151,13 +155,102 @@ impl ImageBuilder {
             .hint("install Docker, Podman or Buildah; or build elsewhere, and use `copepod image push`"))
     }
 
-    /// Builds one image, and gives it the names of all these builds.
-    async fn build(&mut self, alike: &[&ComposeBuild], staging: &ImageStaging) -> CliResult<BuiltImage> {
+    async fn of(engine: ImageEngine, info: &[u8], help: &[u8]) -> ImageBuilder {
+        let mentions = |output: &[u8], text: &str| String::from_utf8_lossy(output).contains(text);
+        let is_buildx = engine == ImageEngine::Docker && mentions(help, "--load");
+        let dialect = match is_buildx {
+            true if mentions(info, CONTAINERD_STORE) => BuilderDialect::ContainerdStore,
+            true => BuilderDialect::ClassicStore,
+            false if mentions(help, "--cache-to") => BuilderDialect::Buildah,
+            false => BuilderDialect::Legacy,
+        };
+
+        let mut has_separate_builder = false;
+        if is_buildx && std::env::var_os(BUILDER_VARIABLE).is_some_and(|name| !name.is_empty()) {
+            let description = engine.try_run(&["buildx", "inspect"]).await.unwrap_or_default();
+            let description = String::from_utf8_lossy(&description);
+            let driver = description.lines().find_map(|line| line.strip_prefix("Driver:"));
+            has_separate_builder = driver.is_some_and(|driver| driver.trim() != "docker");
+        }
+
+        let exports_layers = dialect == BuilderDialect::ContainerdStore;
+        ImageBuilder { engine, dialect, has_separate_builder, exports_layers }
+    }
+
+    /// Updates the base images if the build `pulls`, and makes sure that it uses the results of the `earlier` builds.
+    async fn prepare(
+        &self,
+        build: &PlannedBuild<'_>,
+        earlier: &[(&PlannedBuild<'_>, BuiltImage)],
+        pulls: bool,
+    ) -> CliResult<BuildInvocation> {
+        let is_independent = build.built_bases.is_empty();
+        let is_separate = self.has_separate_builder && is_independent;
+        let dialect = if is_separate { BuilderDialect::SeparateBuildKit } else { self.dialect };
+
+        // With the containerd store, a context is looked up in its registry first. No registry has a temporary tag.
+        let temporary_tag = |image: &str| {
+            let (_, result) = earlier.iter().find(|(other, _)| other.makes(image))?;
+            result.tag.as_ref().map(|tag| tag.0.clone())
+        };
+        let BuildFlags { mut arguments, unused_caches } = dialect.flags(build.recipe, temporary_tag);
+        if !unused_caches.is_empty() {
+            let caches = unused_caches.join(" and ");
+            eprintln!("note: {} is built without {caches}; {}", build.names(), dialect.cache_advice());
+        }
+
+        if pulls && !is_separate {
+            self.pull_bases(build).await?;
+        }
+        if pulls && is_independent {
+            arguments.insert(0, "--pull".to_owned());
+        } else if !is_independent && dialect == BuilderDialect::Buildah {
+            // By default, Buildah replaces a local image that differs from the one in its registry.
+            arguments.insert(0, "--pull=missing".to_owned());
+        }
+        Ok(BuildInvocation { dialect, arguments })
+    }
+
+    /// Pulls the base images for which `build --pull` is not enough. That flag would replace the result of an earlier
+    /// build too. And it does not update Docker's own copy of a base, to which the next build would then return.
+    async fn pull_bases(&self, build: &PlannedBuild<'_>) -> CliResult {
+        let platform = format!("--platform=linux/{}", build.architecture);
+        for base in build.outside_bases.iter().filter(|base| !base.name.contains('@') && !build.makes(&base.name)) {
+            if build.built_bases.is_empty() && !self.engine.has_docker_image(&base.name).await {
+                continue;
+            }
+
+            let mut arguments = vec!["pull", "--quiet"];
+            arguments.extend((self.engine == ImageEngine::Buildah).then_some("--policy=always"));
+            arguments.extend((!base.has_own_platform).then_some(platform.as_str()));
+            arguments.extend(["--", base.name.as_str()]);
+
+            eprintln!("pulling {}", base.name);
+            let output = self.engine.output(&arguments).await.context(self.engine.program())?;
+            if !output.status.success() {
+                let why = String::from_utf8_lossy(&output.stderr);
+                let message = format!("failed to pull {}, a base of {}: {}", base.name, build.names(), why.trim());
+                return Err(CliError::new(message).hint(
+                    "nothing was pushed or applied; if only this machine has that image, run `apply --build` and \
+                     `apply --pull` separately",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds one image, and gives it all its names.
+    async fn build(
+        &mut self,
+        build: &PlannedBuild<'_>,
+        invocation: &BuildInvocation,
+        staging: &ImageStaging,
+    ) -> CliResult<BuiltImage> {
         let program = self.engine.program();
-        let names = alike.iter().map(|build| build.image.as_str()).collect::<Vec<_>>().join(", ");
+        let names = build.names();
         eprintln!("building {names} with {program}");
         if cfg!(windows) {
-            warn_of_line_ends(alike[0]);
+            warn_of_line_ends(&build.recipe.context);
         }
 
         let id_file = staging.store.dir().join("id");
@@ -165,11 +258,11 @@ impl ImageBuilder {
         let tag = (self.engine == ImageEngine::Docker).then(|| staging.temporary_tag(tag)).transpose()?;
         let _ = fs::remove_file(staging.index_path());
 
-        let mut status = self.run(alike, staging, tag.as_ref(), &id_file).await?;
+        let mut status = self.run(build, invocation, staging, tag.as_ref(), &id_file).await?;
         if !status.success() && self.exports_layers && !can_export_layers(staging).await? {
             eprintln!("building {names} again, because this builder cannot export layers directly");
             self.exports_layers = false;
-            status = self.run(alike, staging, tag.as_ref(), &id_file).await?;
+            status = self.run(build, invocation, staging, tag.as_ref(), &id_file).await?;
         }
         if !status.success() {
             let message = format!("{program} failed to build {names} ({status}); nothing was pushed or applied");
@@ -184,32 +277,36 @@ impl ImageBuilder {
                 format!("sha256:{}", id.trim().trim_start_matches("sha256:"))
             }
         };
-        Ok(BuiltImage { reference, exported: staging.built_image().ok(), _tag: tag })
+        Ok(BuiltImage { reference, exported: staging.built_image().ok(), tag })
     }
 
     async fn run(
         &self,
-        alike: &[&ComposeBuild],
+        build: &PlannedBuild<'_>,
+        invocation: &BuildInvocation,
         staging: &ImageStaging,
         tag: Option<&TemporaryTag>,
         id_file: &Path,
     ) -> CliResult<ExitStatus> {
         let mut command = Command::new(self.engine.program());
-        command.arg("build").args(alike.iter().map(|build| format!("--tag={}", build.image)));
+        command.arg("build").args(build.tags().map(|tag| format!("--tag={tag}")));
         command.arg(format!("--platform=linux/{}", staging.store.platform.architecture));
+        // The default format of Podman and Buildah drops the Dockerfile's `HEALTHCHECK`. Docker ignores the variable.
+        command.env("BUILDAH_FORMAT", "docker");
+        if self.has_separate_builder && invocation.dialect != BuilderDialect::SeparateBuildKit {
+            command.env_remove(BUILDER_VARIABLE);
+        }
 
         if let Some(TemporaryTag(tag)) = tag {
             command.arg(format!("--tag={tag}"));
         } else {
             command.arg("--iidfile").arg(id_file);
-            // Their default format drops the Dockerfile's `HEALTHCHECK`.
-            command.env("BUILDAH_FORMAT", "docker");
         }
 
         if self.exports_layers {
             // The first is what `--load` means. The index of the layout names the result of the last output.
             command.args(["--output=type=docker", &layout_output(staging)]);
-        } else if self.is_buildx {
+        } else if self.dialect.is_buildx() {
             // A builder in a container otherwise keeps the result in its own cache.
             command.arg("--load");
         } else if self.engine == ImageEngine::Buildah {
@@ -217,8 +314,8 @@ impl ImageBuilder {
             command.arg("--layers");
         }
 
-        command.args(&alike[0].arguments).stdout(io::stderr());
-        run_with_input(command, alike[0].input.clone().unwrap_or_default()).await
+        command.args(&invocation.arguments).stdout(io::stderr());
+        run_with_input(command, build.recipe.input.clone().unwrap_or_default()).await
     }
 }
 
@@ -250,39 +347,12 @@ async fn run_with_input(mut command: Command, input: String) -> CliResult<ExitSt
 }
 
 /// The builder reads its context itself, so what Git has written there goes into the image.
-fn warn_of_line_ends(build: &ComposeBuild) {
-    let Some(context) = build.arguments.last() else { return };
+fn warn_of_line_ends(context: &str) {
     for script in Checkout::default().scripts_with_crlf(Path::new(context)) {
         eprintln!(
             "warning: {} has CRLF line ends, so it cannot run in the image; add `* text=auto eol=lf` to .gitattributes, \
              and check the file out again",
             script.display()
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn services_that_differ_only_in_their_image_share_a_build() {
-        let build = |image: &str, context: &str, input: Option<&str>, architecture: Option<&str>| ComposeBuild {
-            image: image.to_owned(),
-            arguments: vec![context.to_owned()],
-            input: input.map(str::to_owned),
-            architecture: architecture.map(str::to_owned),
-        };
-        let builds = [
-            build("web", ".", None, None),
-            build("proxy", "proxy", None, None),
-            build("worker", ".", None, None),
-            build("inline", ".", Some("FROM scratch"), None),
-            build("arm", ".", None, Some("arm64")),
-        ];
-
-        let names = |group: Vec<&ComposeBuild>| group.iter().map(|it| it.image.as_str()).collect::<Vec<_>>().join(" ");
-        let groups: Vec<String> = group_alike(&builds).into_iter().map(names).collect();
-        assert_eq!(groups, ["web worker", "proxy", "inline", "arm"]);
     }
 }
