@@ -210,6 +210,9 @@ fn merge_own_manifest(
         size.restore(&mut merged);
     }
     last_applied::keep_annotation(request, live, stated, &mut merged);
+    if super::stopped_workloads::keeps_stop(request, live) {
+        overwritten.retain(|field| !super::stopped_workloads::STOP_FIELDS.contains(&field.as_str()));
+    }
 
     if !overwritten.is_empty() {
         txn.warn(format!("{label}: the manifest overwrites edits of {}", overwritten.join(", ")));

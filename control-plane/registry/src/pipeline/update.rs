@@ -136,7 +136,7 @@ pub fn replace(
     if request.target.subresource.is_empty() && live.partial().is_none() {
         admission::image_pins::store(&write, &mut new);
     }
-    super::stopped_workloads::update(txn, entry, request, &mut new);
+    super::stopped_workloads::update(txn, entry, request, &mut new, old);
     let is_of_status =
         &*request.target.subresource == "status" || entry.status_field(&request.target.subresource).is_some();
     if is_of_status {
