@@ -68,6 +68,8 @@ impl ClusterLevel {
 pub enum Gate {
     /// `letsencrypt on` needs no email address. A leader of 0.5.0 would send the empty one to the CA.
     OptionalAcmeContact,
+    /// Compose services get a longer grace period. An agent of 0.5.0 would also give it to a process that ignores SIGTERM.
+    LongerGracePeriod,
     /// Programs no longer announce capabilities that every supported release has. Version 0.5.0 takes a missing
     /// flag for a missing capability, so the flags are still sent, but never read.
     ImpliedCapabilities,
@@ -79,12 +81,18 @@ pub enum Gate {
 }
 
 impl Gate {
-    pub const ALL: &[Gate] =
-        &[Gate::OptionalAcmeContact, Gate::ImpliedCapabilities, Gate::ReviewedDeletions, Gate::ReviewedMounts];
+    pub const ALL: &[Gate] = &[
+        Gate::OptionalAcmeContact,
+        Gate::LongerGracePeriod,
+        Gate::ImpliedCapabilities,
+        Gate::ReviewedDeletions,
+        Gate::ReviewedMounts,
+    ];
 
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
+            Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
             Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => ClusterLevel(6),
         }

@@ -7,6 +7,12 @@ use crate::{REFUSAL_ANNOTATION, RefusalCause, Timestamp, kubernetes_messages};
 /// The reason of an event about a failed probe. Its `action` is `LivenessProbe`, `ReadinessProbe` or `StartupProbe`.
 pub const UNHEALTHY: &str = "Unhealthy";
 
+/// The reason of an event about a Compose service's process that does not handle its stop signal.
+pub const STOP_SIGNAL_UNHANDLED: &str = "StopSignalUnhandled";
+
+/// The reason of an event about a Compose service's process that handles its stop signal, but did not exit in time.
+pub const GRACE_PERIOD_EXCEEDED: &str = "GracePeriodExceeded";
+
 /// When it happened last. The two APIs of events have different fields for that.
 pub fn last_time(event: &Event) -> Option<Timestamp> {
     let of_series = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref()).map(|at| at.0);

@@ -167,6 +167,12 @@ pub struct ReleaseStatus {
     /// The workloads that are not ready, while the release is under way, or is live and has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workloads: Option<Vec<WorkloadVerdict>>,
+    /// By Compose pod that the release has stopped, and that may still be finishing its work: the end of its grace period.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stopping: BTreeMap<String, Timestamp>,
+    /// Describes each container of those pods that was killed although it handled its stop signal.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub killed: BTreeSet<String>,
     /// In the project's newest release: the number of `ReleaseHistory::live`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub live_release: Option<u64>,

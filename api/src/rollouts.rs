@@ -47,6 +47,9 @@ pub const ROLLED_BACK_CONDITION: &str = "copepod.io/RolledBack";
 /// replacements cannot start yet. Its reason is that of a `PullFailureKind` if a download has failed.
 pub const HELD_CONDITION: &str = "copepod.io/RolloutHeld";
 
+/// The reason of `HELD_CONDITION` while the new pods would wait for another Compose service.
+pub const AWAITS_SERVICE: &str = "WaitingForService";
+
 /// How many seconds the containers of such a pod must have run before it is available. Without a probe, a container is
 /// ready as soon as it starts, even if it exits a millisecond later.
 pub fn min_uptime(template: &PodTemplateSpec) -> u32 {

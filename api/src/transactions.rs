@@ -144,6 +144,9 @@ pub struct ApplyResult {
     /// The configuration whose change restarts this workload.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub restarts_for: Vec<String>,
+    /// It is a workload that `copepod stop` has stopped, and the apply does not start it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stays_stopped: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

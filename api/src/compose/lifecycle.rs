@@ -1,4 +1,4 @@
-//! How the containers of Compose services start and are checked: health checks, tmpfs mounts, ulimits and the init process.
+//! How the containers of Compose services start, stop and are checked: health checks, tmpfs mounts, ulimits and the init process.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,10 @@ pub const TMPFS_ANNOTATION_PREFIX: &str = "tmpfs.compose.copepod.io/";
 
 /// The names of the containers, with commas, whose command runs as the child of an init process.
 pub const INIT_ANNOTATION: &str = "compose.copepod.io/init";
+
+/// The seconds after which a container of the pod is killed if its process does not handle the stop signal. Other
+/// containers get the pod's grace period.
+pub const UNHANDLED_STOP_ANNOTATION: &str = "compose.copepod.io/unhandled-stop-seconds";
 
 /// Followed by a container's name: `Ulimits` as JSON. The node caps them at each start of the container.
 pub const ULIMITS_ANNOTATION_PREFIX: &str = "ulimits.compose.copepod.io/";

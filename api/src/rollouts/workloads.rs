@@ -12,14 +12,16 @@ use k8s_openapi::api::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AUTO_ROLLBACK, FAILED_CONTAINER, MIGRATION, REVISION,
+    AUTO_ROLLBACK, AWAITS_SERVICE, FAILED_CONTAINER, HELD_CONDITION, MIGRATION, REVISION,
     verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
 };
 use crate::{
     Key, Object, Resource, Timestamp,
     compose::PROJECT_LABEL,
     config_copies,
+    json::list_at,
     persistent_volumes::{self, STORAGE_PROVISIONER_ANNOTATIONS},
+    pod::status,
     resource::{
         CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
         STATEFUL_SETS,
@@ -35,8 +37,8 @@ const REVISION_HASH: &str = "controller-revision-hash";
 const EXAMINED_MAX: usize = 20;
 
 /// Explains the wait for a Compose service that its author may not think of as a task.
-const RUNNING_TASK: &str = "it is still running, and --wait waits for a task to exit; a service with `restart: \"no\"` \
-                            and no ports is a task, so set `restart: unless-stopped` if it should keep running";
+const RUNNING_TASK: &str = "it is still running; a service with `restart: \"no\"` and no ports is a task that is \
+                            expected to exit, so set `restart: unless-stopped` if it should keep running";
 
 /// The objects that a verdict is based on: a server's view, or a client's lists.
 pub trait WorkloadObjects {
@@ -99,6 +101,18 @@ impl WorkloadVerdict {
         self.wait_if(objects, namespace, |_, delay| !delay.needs_a_change());
     }
 
+    /// Counts a rollout that is held for another service as stuck, like a pod that waits for one. This is for a reader
+    /// who also judges that service, and therefore keeps waiting for as long as it makes progress.
+    pub fn defer_to_dependency(&mut self, workload: &Object) {
+        let mut conditions = list_at(workload.value(), "status.conditions").iter();
+        if self.outlook == RolloutOutlook::Waits
+            && is_observed(workload)
+            && conditions.any(|it| it["type"] == HELD_CONDITION && it["reason"] == AWAITS_SERVICE)
+        {
+            self.outlook = RolloutOutlook::Stuck;
+        }
+    }
+
     fn wait_if(&mut self, objects: &dyn WorkloadObjects, namespace: &str, may_wait: fn(&Pod, &PodDelay<'_>) -> bool) {
         let pod = objects.find(&Key::new(PODS, namespace, self.pod.as_str())).and_then(|pod| pod.typed::<Pod>().ok());
         if self.is_stuck() && pod.is_some_and(|pod| PodDelay::of(pod).is_some_and(|delay| may_wait(pod, &delay))) {
@@ -157,6 +171,13 @@ pub fn judge(objects: &dyn WorkloadObjects, key: &Key, now: Timestamp) -> Option
         }
     }
     Some(verdict)
+}
+
+/// Returns since when the Job of a Compose task has been running. Such a service may never exit.
+pub fn task_running_since(objects: &dyn WorkloadObjects, key: &Key) -> Option<Timestamp> {
+    let job = objects.find(key).filter(|job| is_running_compose_task(job))?;
+    let pods = owned(objects, job, &PODS).into_iter().filter_map(|pod| pod.typed::<Pod>().ok());
+    pods.flat_map(status::containers).filter_map(status::running_since).max()
 }
 
 /// Returns how the controller of a Deployment has given up its newest rollout, if it has.

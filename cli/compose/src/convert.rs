@@ -10,6 +10,7 @@ mod dependencies;
 mod environment;
 mod files;
 mod gpus;
+mod grace_period;
 mod health;
 mod host_name;
 mod image_volumes;

@@ -161,6 +161,8 @@ pub struct ComposeProject<'a> {
     /// The objects must work without a Copepod node's help and without the steps of an apply. That is the case for
     /// `copepod convert`, and for a Kubernetes cluster.
     pub is_portable: bool,
+    /// The cluster has not reached `Gate::LongerGracePeriod`.
+    pub keeps_docker_grace_period: bool,
 }
 
 /// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.

@@ -169,8 +169,9 @@ impl ProjectInput {
 
         let image_volumes = image_volumes.clone();
         let is_portable = !self.stored.is_on_copepod;
-        let project =
+        let mut project =
             ComposeProject { builds, is_portable, pruned_set, live, image_volumes, salt, ..self.recording.described() };
+        project.keeps_docker_grace_period = self.stored.keeps_docker_grace_period;
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {
             _ if is_lenient => HostPurpose::Names,

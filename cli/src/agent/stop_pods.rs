@@ -3,15 +3,16 @@
 //! Containers outlive their agent. At shutdown they have to be stopped before systemd does it: systemd would stop them
 //! after everything else, and wait even for programs that ignore SIGTERM.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{path::Path, process::Command, time::Duration};
 
 use clap::Args;
 use copepod_client::{
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
 };
-use copepod_runtime::{ContainerState, CriClient, EmbeddedRuntime, RuntimeBackend, RuntimeError, SandboxState, State};
-use nix::libc;
+use copepod_runtime::{
+    ContainerState, CriClient, EmbeddedRuntime, RuntimeBackend, RuntimeError, SandboxState, State, handles_stop_signal,
+};
 
 use super::AgentRecord;
 use crate::settings::AgentDirs;
@@ -74,7 +75,7 @@ async fn stop(runtime: &dyn RuntimeBackend, sandboxes: Vec<SandboxState>, grace:
     let running: Vec<ContainerState> =
         containers.filter(|container| matches!(container.state, State::Running { .. })).collect();
     let stops = running.iter().map(|container| {
-        let grace = if hears(container) { grace } else { Duration::ZERO };
+        let grace = if handles_stop_signal(container) { grace } else { Duration::ZERO };
         runtime.stop(&container.id, grace)
     });
     let ended = futures::future::join_all(stops).await;
@@ -82,52 +83,4 @@ async fn stop(runtime: &dyn RuntimeBackend, sandboxes: Vec<SandboxState>, grace:
         eprintln!("warning: container {}: {}", container.name, error.0);
     }
     running.len()
-}
-
-/// Whether the container reacts to its stop signal. The kernel drops SIGTERM for the first process of a PID namespace
-/// that has no handler for it, so waiting would be in vain.
-fn hears(container: &ContainerState) -> bool {
-    let State::Running { pid, .. } = container.state else { return false };
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let syscall = fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
-    container.stop_signal.is_some() || takes_sigterm(&status) || may_await_signal(&syscall)
-}
-
-/// Returns whether a process is in `sigtimedwait`, or may just have left it (proc_pid_syscall(5)). Init processes wait
-/// there, and their status then shows the awaited signals as neither handled nor blocked.
-fn may_await_signal(syscall: &str) -> bool {
-    let number = syscall.split_whitespace().next().unwrap_or_default();
-    number == "running" || number.parse::<libc::c_long>() == Ok(libc::SYS_rt_sigtimedwait)
-}
-
-/// Whether a process handles SIGTERM, or blocks it to read it later (proc_pid_status(5)).
-fn takes_sigterm(status: &str) -> bool {
-    const SIGTERM: u64 = 1 << (15 - 1);
-    let has = |set: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(set)?.strip_prefix(':'));
-        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_none_or(|mask| mask & SIGTERM != 0)
-    };
-    has("SigCgt") || has("SigBlk")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_who_takes_the_signal_is_waited_for() {
-        let status =
-            |blocked: &str, caught: &str| format!("Pid:\t7\nSigBlk:\t{blocked}\nSigIgn:\t0\nSigCgt:\t{caught}\n");
-        assert!(!takes_sigterm(&status("0000000000000000", "0000000000000002")));
-        assert!(takes_sigterm(&status("0000000000000000", "0000000000004000")));
-        assert!(takes_sigterm(&status("0000000000004000", "0000000000000000")));
-        assert!(takes_sigterm(""), "what cannot be read is not held against it");
-    }
-
-    #[test]
-    fn an_init_process_gets_its_grace_period() {
-        assert!(may_await_signal(&format!("{} 0x7ffe7c4ace30 0x0 0x0 0x8\n", libc::SYS_rt_sigtimedwait)));
-        assert!(may_await_signal("running\n"));
-        assert!(!may_await_signal(&format!("{} 0x0 0x0\n", libc::SYS_clock_nanosleep)));
-    }
 }

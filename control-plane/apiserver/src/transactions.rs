@@ -242,6 +242,8 @@ async fn submit(
         warnings.extend(deletion_warning(view, &key).filter(|_| !*is_deletion));
 
         let mut result = ApplyResult { warnings, ..ApplyResult::new(&key, change) };
+        let applied = reply.object.as_ref().filter(|_| !*is_deletion);
+        result.stays_stopped = applied.is_some_and(|it| it.meta.annotations.contains_key(copepod_api::stops::STOPPED));
         if shows_fields && !fields.is_empty() {
             result.fields = history::shown_fields(&target.key(), fields);
         }

@@ -99,6 +99,8 @@ fn status() -> Value {
         "changed": texts("The workloads that were changed or deleted since, without a release."),
         "digests": texts_by_name("By image from a registry: the digest that its pods ran when it succeeded."),
         "workloads": {"type": "array", "items": verdict, "description": "The workloads that are not ready."},
+        "stopping": texts_by_name("By pod that it has stopped and that may still run: the end of the grace period."),
+        "killed": texts("The containers that handled their stop signal, but did not exit within the grace period."),
         "liveRelease": field("integer", "In the newest release: the release whose manifests the objects have."),
         "rollbackTarget": field("integer", "In the newest release: the default target of a rollback."),
     }})

@@ -48,6 +48,10 @@ pub trait RuntimeBackend: Send + Sync + 'static {
     /// Returns the exit of a container, at once if it has ended.
     async fn wait(&self, id: &str) -> Result<Exit, RuntimeError>;
     async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError>;
+    /// Whether the process of a running container reacts to its stop signal. This is true if that is unknown.
+    async fn handles_stop_signal(&self, _id: &str) -> bool {
+        true
+    }
     /// Changes the resources of a running container.
     async fn resize(&self, id: &str, resources: &Resources) -> Result<(), RuntimeError>;
     /// Changes the limits of a pod as a whole.

@@ -7,6 +7,7 @@ mod compose_start;
 mod configuration;
 mod container;
 mod container_metrics;
+mod container_stop;
 mod declared_volumes;
 mod device_plugins;
 mod etc_files;

@@ -4,7 +4,10 @@
 //! (`released`), the preStop hooks run and the containers get their stop signal, so no request reaches a process that
 //! is shutting down. A pod that the control plane no longer knows left the data paths long ago and does not wait.
 
-use copepod_api::time::{SignedDuration, Timestamp};
+use copepod_api::{
+    compose::lifecycle::UNHANDLED_STOP_ANNOTATION,
+    time::{SignedDuration, Timestamp},
+};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
@@ -26,6 +29,16 @@ const UNREADY_WAIT: SignedDuration = SignedDuration::from_secs(1);
 
 /// What a container still gets if its preStop hook has used up the grace period, as in Kubernetes.
 const LAST_GRACE_SECONDS: i64 = 2;
+
+/// Returns how many of `grace_seconds` a process gets if it does not handle its stop signal. Its stop, which may include
+/// a hook, began at `since`.
+pub fn unhandled_grace_seconds(pod: &Pod, grace_seconds: i64, since: Timestamp, now: Timestamp) -> i64 {
+    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(UNHANDLED_STOP_ANNOTATION));
+    let Some(limit) = annotation.and_then(|seconds| seconds.parse::<u32>().ok()) else { return grace_seconds };
+
+    let left = i64::from(limit) - now.duration_since(since).as_secs().max(0);
+    grace_seconds.min(left.max(LAST_GRACE_SECONDS))
+}
 
 /// Terminates a pod that must leave this machine.
 pub(crate) fn terminate_deleted(
@@ -203,4 +216,21 @@ fn stop_container(
     let left = end(stop.since).duration_since(now).as_secs();
     let least = if grace == 0 { 0 } else { LAST_GRACE_SECONDS.min(grace) };
     actions.push(PodAction::Stop { container: name.clone(), grace_seconds: left.max(least) });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_annotated_pod_shortens_the_wait_for_a_process_without_a_handler() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let mut pod = Pod::default();
+        assert_eq!(unhandled_grace_seconds(&pod, 30, at(0), at(0)), 30);
+
+        pod.metadata.annotations = Some([(UNHANDLED_STOP_ANNOTATION.to_owned(), "10".to_owned())].into());
+        for (grace, hook_seconds, expected) in [(30, 0, 10), (26, 4, 6), (10, 20, 2), (3, 0, 3), (0, 0, 0)] {
+            assert_eq!(unhandled_grace_seconds(&pod, grace, at(0), at(hook_seconds)), expected);
+        }
+    }
 }

@@ -415,6 +415,12 @@ impl RuntimeBackend for CriClient {
         }
     }
 
+    /// CRI does not report the stop signal of an image, so SIGTERM stands for it.
+    async fn handles_stop_signal(&self, id: &str) -> bool {
+        let Ok(Some(own)) = self.container(id).await else { return true };
+        self.pid(&own).await.is_none_or(|pid| crate::signal_handlers::handles(pid, nix::libc::SIGTERM))
+    }
+
     /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
     async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let Some(own) = self.container(id).await? else { return Ok(()) };

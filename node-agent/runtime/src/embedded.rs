@@ -419,6 +419,15 @@ impl RuntimeBackend for EmbeddedRuntime {
         Err(format!("the shim of {sandbox} did not report the exit of container {id}").into())
     }
 
+    async fn handles_stop_signal(&self, id: &str) -> bool {
+        match self.sandbox(id).and_then(|sandbox| self.read(&sandbox, id)) {
+            Ok(Some(container @ ContainerState { state: State::Running { .. }, .. })) => {
+                crate::signal_handlers::handles_stop_signal(&container)
+            }
+            _ => true,
+        }
+    }
+
     /// Sends the stop signal, and kills the container after `grace`. Returns when it has ended.
     async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let Some(sandbox) = self.find_sandbox(id)? else { return Ok(()) };

@@ -11,9 +11,11 @@ pub mod embedded;
 mod oci;
 pub mod shim;
 mod signal;
+mod signal_handlers;
 
 pub use copepod_interfaces::runtime::*;
 use copepod_linux::{cgroup, user_namespace};
 pub use cri::{CriAuthConfig, CriClient, CriImage, ImageConfig};
 pub use embedded::EmbeddedRuntime;
 pub use oci::cdi::has_cdi_device;
+pub use signal_handlers::handles_stop_signal;

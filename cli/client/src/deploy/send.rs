@@ -371,7 +371,7 @@ pub fn kinds_of(manifests: &[ObjectManifest]) -> Vec<&'static Kind> {
     manifests.iter().map(|manifest| manifest.kind).filter(|kind| seen.insert((&kind.group, &kind.plural))).collect()
 }
 
-/// The server's warnings, each once, what it restarts, and what it does not prune.
+/// The server's warnings, each once, what it restarts or leaves stopped, and what it does not prune.
 pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
     let mut seen = BTreeSet::new();
     for result in results {
@@ -384,8 +384,11 @@ pub fn print_warnings(results: &[ApplyResult], kinds: &[&'static Kind]) {
         if !result.restarts_for.is_empty() {
             eprintln!("the change of {} restarts {}", result.restarts_for.join(", "), label());
         }
+        let namespace = &result.place.namespace;
+        if result.stays_stopped {
+            eprintln!("{0} stays stopped; `copepod start {0} -n {namespace}` starts it", label());
+        }
         if result.change == AppliedChange::Kept {
-            let namespace = &result.place.namespace;
             let scope = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
             eprintln!("{0} is kept; `copepod delete {0}{scope}` deletes it with its data", label());
         }

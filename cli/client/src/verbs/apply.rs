@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{ArgGroup, Args};
+use clap::Args;
 use copepod_api::{
     json::{at, find_number},
     pulled_images::TagRefresh,
@@ -48,7 +48,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 #[command(
     after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply --build    # the Compose file in this directory"
 )]
-#[command(group(ArgGroup::new("waits").args(["wait", "build"]).multiple(true)))]
 pub struct Apply {
     #[command(flatten)]
     sources: ManifestSources,
@@ -58,9 +57,13 @@ pub struct Apply {
     #[arg(long, value_name = "WHERE", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true,
         default_value = "none", default_missing_value = "server", value_parser = crate::flags::is_dry_run())]
     dry_run: bool,
-    /// Wait until workloads are ready and Jobs are complete. Fails early if they cannot succeed
+    /// Wait until workloads are ready and Jobs are complete. Fails early if they cannot succeed. A Compose project waits
+    /// by default, except for tasks that run longer than 30 s
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
+    /// Return as soon as the cluster has accepted the changes
+    #[arg(long, overrides_with = "wait")]
+    no_wait: bool,
     /// Create the namespace first if it does not exist
     #[arg(long, conflicts_with = "dry_run")]
     create_namespace: bool,
@@ -74,8 +77,15 @@ pub struct Apply {
     #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
     builder: Option<ImageEngine>,
     /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "waits")]
+    #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with = "dry_run")]
     timeout: Option<Duration>,
+}
+
+impl Apply {
+    /// A Compose project waits by default. Manifests keep the default of kubectl.
+    fn waits(&self, checkout: &ProjectCheckout) -> bool {
+        !self.no_wait && !self.dry_run && (self.wait || self.build || !checkout.compose.is_empty())
+    }
 }
 
 pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> CliResult {
@@ -84,6 +94,10 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     client.consent().preview_if(apply.dry_run);
     let scope = namespace.unwrap_or(client.namespace());
     let checkout = manifests::read(&apply.sources, client, namespace).await?;
+    if apply.timeout.is_some() && checkout.compose.is_empty() && !apply.waits(&checkout) {
+        return Err(CliError::new("--timeout requires --wait, unless a Compose file is applied"));
+    }
+
     let mut intent = apply.options.intent(scope);
     if !apply.dry_run && std::io::stderr().is_terminal() {
         eprintln!("applying to the cluster {}", client.cluster().await);
@@ -150,7 +164,7 @@ async fn send_and_wait(
     client: &Client,
     on_wait: impl FnOnce(String),
 ) -> CliResult {
-    let waits = apply.wait || apply.build;
+    let waits = apply.waits(checkout);
     let turn_timeout = apply.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut has_warned = false;
     let decide = async || gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await;
@@ -210,7 +224,8 @@ async fn send_and_wait(
     };
     on_wait(notice);
 
-    wait::until_ready(client, &manifests, release, applied.is_unchanged, timeout).await?;
+    let awaits_tasks = apply.wait || apply.build;
+    wait::until_ready(client, &manifests, release, applied.is_unchanged, awaits_tasks, timeout).await?;
     addresses::check(client, &manifests, timeout).await?;
     sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;
     Ok(())

@@ -176,7 +176,10 @@ fn remarks(history: &ReleaseHistory) -> Vec<String> {
     let changed = history.live().filter(|live| !live.status.changed.is_empty());
     let changed = changed
         .map(|live| format!("changed without a release since {}: {}", live.title(), live.status.changed.join(", ")));
-    told.map(|release| format!("{}: {}", release.title(), release.status.message)).into_iter().chain(changed).collect()
+    let kills = history.live().into_iter();
+    let kills = kills.flat_map(|live| live.status.killed.iter().map(move |kill| format!("{}: {kill}", live.title())));
+    let told = told.map(|release| format!("{}: {}", release.title(), release.status.message));
+    told.into_iter().chain(changed).chain(kills).collect()
 }
 
 #[cfg(test)]

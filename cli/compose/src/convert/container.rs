@@ -4,16 +4,13 @@ use copepod_api::compose::lifecycle::INIT_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::{
-    Pod, Project, dns_label, health, replacement, ulimits,
+    Pod, Project, dns_label, grace_period, health, replacement, ulimits,
     words::{CommandWord, split},
 };
 use crate::{
     Checked,
     tree::{YamlNode, YamlValue},
 };
-
-/// Docker's default.
-const GRACE_SECONDS: u64 = 10;
 
 pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut container = image(project, service)?;
@@ -56,8 +53,7 @@ pub(super) fn begin(project: &mut Project, pod: &mut Pod, service: &YamlNode) ->
         container["lifecycle"]["stopSignal"] = json!(format!("SIG{}", signal.to_uppercase().trim_start_matches("SIG")));
         pod.spec["os"] = json!({"name": "linux"});
     }
-    let grace = &mut pod.spec["terminationGracePeriodSeconds"];
-    *grace = json!(service.seconds_at("stop_grace_period")?.or(Some(GRACE_SECONDS)).max(grace.as_u64()));
+    grace_period::add(pod, service)?;
     pod.container = container;
     Ok(())
 }

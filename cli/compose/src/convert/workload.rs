@@ -11,8 +11,8 @@ use copepod_api::{
 use serde_json::{Value, json};
 
 use super::{
-    Pod, Project, configuration_hash, container, cron, dependencies, dns_label, environment, health, list, replacement,
-    short_hash,
+    Pod, Project, configuration_hash, container, cron, dependencies, dns_label, environment, grace_period, health,
+    list, replacement, short_hash,
 };
 use crate::{Checked, tree::YamlNode};
 
@@ -40,14 +40,21 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
     if let Some(schedule) = cron::schedule(service) {
         let name = pod.name.clone();
         cron::check(project, service, &name)?;
-        let spec = cron::spec(project, service, schedule, job(pod, may_end.unwrap_or(Restart::Never))?)?;
+        let mut job = job(pod, may_end.unwrap_or(Restart::Never))?;
+        grace_period::extend(project, service, &mut job["template"])?;
+        let spec = cron::spec(project, service, schedule, job)?;
         return project.add(schedule, "CronJob", &name, json!({"metadata": metadata, "spec": spec}));
     }
     if is_job(project, service)? {
         let name = pod.name.clone();
-        let spec = job(pod, restart.unwrap_or(Restart::Never))?;
+        let mut spec = job(pod, restart.unwrap_or(Restart::Never))?;
+        // A migration keeps its name with either default grace period, so that it does not run again after a rollback.
+        let of_migration = dependencies::is_awaited(project, service).then(|| spec.to_string());
+        grace_period::extend(project, service, &mut spec["template"])?;
+
         // A Job cannot be changed. The cluster deletes it when there is a newer one of its service.
-        let identity = spec.to_string() + &pushed_digests(project, &spec["template"]["spec"]);
+        let identity =
+            of_migration.unwrap_or_else(|| spec.to_string()) + &pushed_digests(project, &spec["template"]["spec"]);
         let name = dns_label(&format!("{name}-{}", short_hash(identity.as_bytes())));
         return project.add(service, "Job", &name, json!({"metadata": metadata, "spec": spec}));
     }
@@ -66,6 +73,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
         spec["replicas"] = json!(replicas);
     }
     spec["template"] = json!({"metadata": pod.metadata, "spec": pod.spec});
+    grace_period::extend(project, service, &mut spec["template"])?;
     let kind = if is_global { "DaemonSet" } else { "Deployment" };
     project.add(service, kind, &pod.name, json!({"metadata": metadata, "spec": spec}))
 }
@@ -98,7 +106,7 @@ fn serves_port(service: &YamlNode) -> bool {
     ["ports", "expose", "x-copepod"].iter().filter_map(|key| service.peek(key)).any(|it| !it.children().is_empty())
 }
 
-/// Returns whether a service is a Job. `restart: "no"` makes it one, so that `apply --wait` waits for its exit.
+/// Returns whether a service is a Job. `restart: "no"` makes it one, so that `apply` waits for its exit.
 /// `on-failure` does not, because workers and databases have it too, but a service that already is a Job stays one.
 pub(super) fn is_job<'a>(project: &Project<'a>, service: &'a YamlNode) -> Checked<bool> {
     let is_own = |it: &Value| it["kind"] == "Job" && it["metadata"]["labels"][SERVICE_LABEL] == dns_label(&service.key);

@@ -1,6 +1,7 @@
 //! What the cluster knows of a Compose project: its variables, and what its live release was made from.
 
 use copepod_api::{
+    Gate,
     releases::{Release, ReleaseHistory, content::ReleaseContent},
     resource::SECRETS,
 };
@@ -26,6 +27,8 @@ pub struct StoredProject {
     pub recording: Option<ProjectRecording>,
     /// This is false without a cluster, and for a Kubernetes cluster.
     pub is_on_copepod: bool,
+    /// The cluster has not reached `Gate::LongerGracePeriod`.
+    pub keeps_docker_grace_period: bool,
 }
 
 impl StoredProject {
@@ -34,6 +37,8 @@ impl StoredProject {
             StoredProject { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };
         project.history = facts.history(namespace, name)?;
         project.is_on_copepod = facts.limits.is_some();
+        project.keeps_docker_grace_period =
+            facts.limits.as_ref().is_some_and(|limits| limits.level < Gate::LongerGracePeriod.level());
 
         let variables = read_variables(namespace, name, facts);
         let live = project.live().cloned();

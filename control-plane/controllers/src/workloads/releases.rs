@@ -3,6 +3,7 @@
 //!
 //! A key stands for all releases of one project, and has its name. `copepod-releases` makes the requests.
 
+mod old_pods;
 mod progress;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -109,7 +110,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     if plan.requests.is_empty() {
         plan.requests = project.tidy(&history.expired().map(Release::key).collect());
     }
-    if let Some(under_way) = history.all().iter().find(|it| it.is_under_way()) {
+    if let Some(under_way) = history.all().iter().find(|it| it.is_under_way() || !it.status.stopping.is_empty()) {
         let is_slow = project.has_lasted(under_way, SLOW_AFTER_SECONDS);
         plan.requeue_at(time::after(now, if is_slow { SLOW_RECHECK_SECONDS } else { RECHECK_SECONDS }));
     }
@@ -135,6 +136,7 @@ impl Project<'_> {
     /// Writes a status. That of the newest release also says which release is live, and the target of a rollback.
     fn report(&self, release: &Release, status: &ReleaseStatus) -> Vec<Request> {
         let mut status = ReleaseStatus { live_release: None, rollback_target: None, ..status.clone() };
+        old_pods::update(self.view, release, &mut status, self.now);
         if let [newest, older @ ..] = self.history.all()
             && newest.spec.number == release.spec.number
         {

@@ -19,7 +19,7 @@ use copepod_api::{
     pulled_images::{self, without_pin},
     pushed_images::{self, PushedImage},
     rollouts::{
-        HELD_CONDITION,
+        AWAITS_SERVICE, HELD_CONDITION,
         next_images::{NEXT_IMAGES, NextImages, PrefetchState},
     },
     template_pins::inlined,
@@ -38,9 +38,6 @@ use crate::{requests, storage::local::writers::stop_first_claims, time};
 
 /// How often a held rollout is checked. A finished download wakes it at once; other services and nodes do not.
 const RECHECK_SECONDS: i64 = 1;
-
-/// The reason of the condition while a service waits for another one.
-const AWAITS_SERVICE: &str = "WaitingForService";
 
 /// The reason while the only node that could run the new pod accepts none.
 const AWAITS_NODE: &str = "NodeCordoned";

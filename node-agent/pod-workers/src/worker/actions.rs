@@ -8,7 +8,7 @@ use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
     ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, RunResources, next,
     observed::{LifecycleHookState, StopRecord},
-    resize, spec,
+    resize, spec, termination,
 };
 use copepod_volumes::PreparedVolumes;
 use futures::FutureExt;
@@ -18,6 +18,7 @@ use super::{
     message::{ContainerExitReport, PodActionOutcome, WorkerMessage},
 };
 use crate::{
+    container_stop::ContainerStop,
     launcher,
     probes_and_hooks::{self, ContainerProbeResult, RunningContainer},
     sandboxes::sandbox_id,
@@ -209,9 +210,19 @@ impl PodWorker {
         });
         let grace = Duration::from_secs(grace_seconds.unsigned_abs());
         stop.deadline = Some(now.checked_add(grace).unwrap_or(Timestamp::MAX));
-        let parts = self.parts.clone();
+        let since = stop.since;
+        let unhandled_seconds = termination::unhandled_grace_seconds(&self.pod, grace_seconds, since, now);
+        let (parts, pod, pod_ref) = (self.parts.clone(), self.pod.clone(), self.pod_ref.clone());
         self.carry_out(key, async move {
-            let done = parts.runtime.stop(&id, grace).await.map_err(|error| error.0);
+            let stop = ContainerStop {
+                runtime: &*parts.runtime,
+                events: &parts.events,
+                pod: &pod,
+                pod_ref: &pod_ref,
+                name: &container,
+                id: &id,
+            };
+            let done = stop.run(grace, Duration::from_secs(unhandled_seconds.unsigned_abs())).await;
             PodActionOutcome::Stopped { container, done }
         });
     }

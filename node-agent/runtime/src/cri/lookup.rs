@@ -91,4 +91,17 @@ impl CriClient {
         let answer = call_within(ANSWER_MAX, asked, |request| runtime.container_status(request)).await?;
         answer.status.ok_or_else(|| CriError { code: Code::Internal, text: "the runtime returned no status".into() })
     }
+
+    /// Returns the ID of a container's first process, which containerd and CRI-O report in a verbose status.
+    pub(super) async fn pid(&self, own: &str) -> Option<i32> {
+        #[derive(serde::Deserialize)]
+        struct VerboseStatus {
+            pid: i32,
+        }
+
+        let mut runtime = self.runtime.clone();
+        let asked = proto::ContainerStatusRequest { container_id: own.to_owned(), verbose: true };
+        let answer = call_within(ANSWER_MAX, asked, |request| runtime.container_status(request)).await.ok()?;
+        Some(serde_json::from_str::<VerboseStatus>(answer.info.get("info")?).ok()?.pid)
+    }
 }

@@ -185,7 +185,7 @@ impl RuntimeService for Fake {
         let (state, _) = world.containers.get(&id).ok_or_else(|| Status::not_found(format!("no container {id}")))?;
         let started_at = if *state == ContainerState::ContainerCreated { 0 } else { 5 };
         let status = proto::ContainerStatus { state: (*state).into(), exit_code: 4, started_at, ..Default::default() };
-        Ok(Response::new(proto::ContainerStatusResponse { status: Some(status) }))
+        Ok(Response::new(proto::ContainerStatusResponse { status: Some(status), ..Default::default() }))
     }
 
     async fn get_container_events(

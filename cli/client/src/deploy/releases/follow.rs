@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    Key,
+    Key, Timestamp,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     transactions::{ApplyResponse, StartedRelease},
 };
@@ -32,6 +32,8 @@ pub struct ReleaseFollower<'a> {
     pub is_partial: bool,
     /// Whether the release was last seen with objects that it had yet to apply.
     holds_back: bool,
+    /// The entries of `ReleaseStatus::killed` that were printed.
+    reported_kills: BTreeSet<String>,
 }
 
 impl<'a> ReleaseFollower<'a> {
@@ -48,6 +50,7 @@ impl<'a> ReleaseFollower<'a> {
             deferred: Vec::new(),
             is_partial: false,
             holds_back: false,
+            reported_kills: BTreeSet::new(),
         })
     }
 
@@ -95,6 +98,12 @@ impl<'a> ReleaseFollower<'a> {
             None => return Err(CliError::new(format!("{} was deleted", self.title()))),
         };
 
+        for kill in release.status.killed.iter().filter(|_| self.started.is_new) {
+            if self.reported_kills.insert(kill.clone()) {
+                eprintln!("warning: {}", plain(kill));
+            }
+        }
+
         let is_applied = release.status.rolled_out_at.is_some();
         self.holds_back = !is_applied;
         if is_applied {
@@ -109,6 +118,12 @@ impl<'a> ReleaseFollower<'a> {
             ReleasePhase::Superseded | ReleasePhase::Cancelled => Err(self.unfinished(&release.status.message)),
             _ => Ok(Some(release)),
         }
+    }
+
+    /// Returns the old pod whose grace period ends first, and how much of that is left. It may yet have to be killed.
+    pub(super) fn old_pod<'r>(&self, release: &'r Release) -> Option<(&'r str, Duration)> {
+        let (pod, end) = release.status.stopping.iter().filter(|_| self.started.is_new).min_by_key(|(_, end)| **end)?;
+        Some((pod, Duration::from_secs(end.duration_since(Timestamp::now()).as_secs().max(0).unsigned_abs())))
     }
 
     /// Fails if the release was superseded and then reverted, because the pods that are ready are then those of an

@@ -7,12 +7,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
-    Key,
+    Key, Timestamp,
     config_copies::label,
     releases::{Release, ReleasePhase, ReleasedObject, patience},
     request::refusals::REFUSALS_MAX,
     resource::{JOBS, PODS},
-    rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict},
+    rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict, task_running_since},
+    stops::STOPPED,
 };
 
 use super::{
@@ -34,6 +35,12 @@ const COUNTED_GAP_MAX: Duration = Duration::from_millis(500);
 /// before the release controller does, and would otherwise warn that the release is not live yet.
 const VERDICT_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a Compose task runs before it counts as long. Its service may be a worker that never exits.
+const LONG_TASK_SECONDS: i64 = 30;
+
+/// The longest wait for old pods to exit, in order to report those that are killed. The release records later kills.
+const OLD_PODS_WAIT_MAX: Duration = Duration::from_secs(120);
+
 const SCALED_TO_ZERO: &str = "scaled to 0 and runs no pod; `copepod scale` starts it";
 
 pub struct Rollout<'a> {
@@ -45,6 +52,9 @@ pub struct Rollout<'a> {
     announced: BTreeSet<Key>,
     /// The command has started or restarted a workload, whose pods may wait for room or for other services.
     is_start: bool,
+    /// Whether the command waits for Compose tasks however long they run.
+    pub awaits_long_tasks: bool,
+    long_tasks: BTreeSet<Key>,
 }
 
 /// The workloads that are not ready, from worst to best.
@@ -59,6 +69,8 @@ impl<'a> Rollout<'a> {
             lists: WorkloadLists::new(client),
             announced: BTreeSet::new(),
             is_start: false,
+            awaits_long_tasks: true,
+            long_tasks: BTreeSet::new(),
         }
     }
 
@@ -110,7 +122,12 @@ impl<'a> Rollout<'a> {
                 if is_finished {
                     let finished_for = wait.elapsed().saturating_sub(*finished_at.get_or_insert(wait.elapsed()));
                     let may_succeed = release.is_some_and(|it| may_succeed_with(it, &awaited));
-                    if may_succeed && finished_for < VERDICT_WAIT && !wait.is_late() {
+                    let old_pod = self.follower.as_ref().zip(release).and_then(|(it, release)| it.old_pod(release));
+                    let old_pod = old_pod.filter(|(_, left)| finished_for + *left < OLD_PODS_WAIT_MAX);
+                    if (may_succeed && finished_for < VERDICT_WAIT || old_pod.is_some()) && !wait.is_late() {
+                        if let Some((pod, _)) = old_pod {
+                            wait.report(&format!("the old pod {pod} is stopping"));
+                        }
                         self.lists.next(&mut wait, record.as_mut()).await?;
                         continue;
                     }
@@ -226,7 +243,11 @@ impl<'a> Rollout<'a> {
                 // A release succeeds when all its workloads but Jobs and pods are ready.
                 let has_succeeded = made.is_some_and(|it| it.status.phase == ReleasePhase::Succeeded);
                 for key in awaited.iter().filter(|key| !has_succeeded || [JOBS, PODS].contains(&key.resource)) {
-                    unready.extend(self.lists.judge(wait, key).await?.map(|verdict| (key.clone(), verdict)));
+                    let Some(mut verdict) = self.lists.judge(wait, key).await? else { continue };
+                    if let Some(workload) = self.lists.find(key).filter(|_| release.is_some()) {
+                        verdict.defer_to_dependency(workload);
+                    }
+                    unready.push((key.clone(), verdict));
                 }
             }
         }
@@ -238,9 +259,32 @@ impl<'a> Rollout<'a> {
         for (key, verdict) in unready.iter_mut().filter(|_| self.is_start) {
             verdict.allow_for_cluster(&self.lists, key.namespace());
         }
+        if !self.awaits_long_tasks && release.is_none_or(|it| it.status.rolled_out_at.is_some()) {
+            self.set_long_tasks_aside(wait, &mut unready).await?;
+        }
 
         unready.sort_by_key(|(_, verdict)| std::cmp::Reverse(verdict.outlook));
         Ok(Some(unready))
+    }
+
+    /// Stops waiting for the Compose tasks that have run for long. A release becomes live without them.
+    async fn set_long_tasks_aside(&mut self, wait: &mut Wait, unready: &mut Unready) -> CliResult {
+        self.long_tasks.clear();
+        for (job, _) in unready.iter().filter(|(key, verdict)| key.resource == JOBS && !verdict.has_failed()) {
+            // A verdict from the release has made nobody watch the Job and its pods.
+            if self.lists.find(job).is_none() {
+                self.lists.include(wait, std::slice::from_ref(job)).await?;
+            }
+            self.lists.judge(wait, job).await?;
+
+            let since = task_running_since(&self.lists, job);
+            if since.is_some_and(|since| Timestamp::now().duration_since(since).as_secs() >= LONG_TASK_SECONDS) {
+                self.long_tasks.insert(job.clone());
+            }
+        }
+
+        unready.retain(|(key, _)| !self.long_tasks.contains(key));
+        Ok(())
     }
 
     /// Prints the workloads that have become ready. Without `replicas`, a release does not start one that was scaled down.
@@ -251,16 +295,19 @@ impl<'a> Rollout<'a> {
             }
 
             let is_scaled_down = self.lists.find(key).is_some_and(|it| it.value()["spec"]["replicas"] == 0);
+            let is_stopped = self.lists.find(key).is_some_and(|it| it.meta.annotations.contains_key(STOPPED));
             if !self.own.is_empty() {
                 let state = match key.resource == JOBS {
                     _ if self.is_start => "rolled out",
+                    _ if is_stopped => "stopped",
+                    _ if self.long_tasks.contains(key) => "still running; --wait also waits for long tasks",
                     _ if is_scaled_down => SCALED_TO_ZERO,
                     true => "complete",
                     false => "ready",
                 };
                 let label = targets::for_stdout(targets::label(kind_of(&key.resource)?, key.name()));
                 println!("{label} is {state}");
-            } else if is_scaled_down {
+            } else if is_scaled_down && !is_stopped {
                 eprintln!("warning: {} is {SCALED_TO_ZERO}", label(&key.resource, key.name()));
             }
         }

@@ -25,7 +25,7 @@ use crate::{
     output::plain,
 };
 
-/// How long `--wait` waits for all orders together.
+/// How long an apply waits for all orders together.
 const ORDER_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// How long the cluster gets to give new Ingresses an address and to start on their certificates.

@@ -1,4 +1,4 @@
-//! `copepod apply --wait`: follows the workloads among the manifests until they are ready, or cannot become so.
+//! The wait of `copepod apply`: follows the workloads among the manifests until they are ready, or cannot become so.
 
 use std::time::Duration;
 
@@ -18,12 +18,15 @@ pub async fn until_ready(
     manifests: &[ObjectManifest],
     release: Option<ReleaseFollower<'_>>,
     is_unchanged: bool,
+    awaits_tasks: bool,
     timeout: Duration,
 ) -> CliResult {
     check_claims(client, manifests).await?;
 
     let keys = manifests.iter().map(ObjectManifest::key);
-    match Rollout::of_objects(client, keys.collect(), release).until_ready(timeout).await {
+    let mut rollout = Rollout::of_objects(client, keys.collect(), release);
+    rollout.awaits_long_tasks = awaits_tasks;
+    match rollout.until_ready(timeout).await {
         Err(failure) if failure.hint.is_none() && is_unchanged => {
             Err(failure.hint("this apply has changed nothing; `copepod history` lists earlier changes"))
         }

@@ -19,6 +19,7 @@ use copepod_api::{
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, STATEFUL_SETS},
     rollouts::verdict::{PodDelay, RolloutOutlook, WorkloadDelay},
     rollouts::workloads::{is_observed, pods_of_present_template},
+    stops::STOPPED,
 };
 use copepod_releases::drift;
 use copepod_store::View;
@@ -141,9 +142,16 @@ fn unmet_condition(view: &View, dependent: &Object, dependency: &str) -> Option<
         return None;
     }
 
+    // A stop may last through many releases of other services. A Job would only fail without its dependency.
+    let is_stopped = is_stopped(view, dependent, service);
+    if is_stopped && !runs_to_completion(dependent) {
+        return None;
+    }
+
     let has_failed = has_condition(job, "Failed");
     let pods = pods_of_dependency(view, dependent, service);
     let (is_met, awaited) = match condition {
+        _ if is_stopped => (false, "to start, but it is stopped; run `copepod start`"),
         STARTED => (has_failed || pods.iter().any(|pod| pod.facts().phase == PodPhase::Running), "to start"),
         HEALTHY => (pods.iter().any(|pod| pods::is_ready(pod)), "to be healthy"),
         COMPLETED if has_failed => (false, "to complete, but its Job has failed; delete the Job and apply again"),
@@ -152,6 +160,16 @@ fn unmet_condition(view: &View, dependent: &Object, dependency: &str) -> Option<
     };
 
     (!is_met).then(|| format!("waiting for service {service} {awaited}"))
+}
+
+fn is_stopped(view: &View, dependent: &Object, service: &str) -> bool {
+    let mut workloads = [DEPLOYMENTS, DAEMON_SETS].into_iter().flat_map(|it| of_service(view, &it, dependent, service));
+    workloads.any(|workload| workload.meta.annotations.contains_key(STOPPED))
+}
+
+fn runs_to_completion(dependent: &Object) -> bool {
+    [JOBS, CRON_JOBS].contains(&dependent.key.resource)
+        || dependent.meta.controller().is_some_and(|owner| owner.kind == "Job")
 }
 
 /// Returns the pods that can meet a condition on a service. During a rollout only the new ones count, so that a release

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
     compose::{PROJECT_LABEL, tasks},
+    config_copies,
     k8s_openapi::api::core::v1::Pod,
     pod::status,
     releases::{Release, ReleaseCause, ReleaseFailure, ReleasePhase, ReleasedObject},
@@ -17,6 +18,7 @@ use copepod_api::{
         verdict::{PodDelay, RolloutFailure, RolloutOutlook, WorkloadDelay, crashing_container},
         workloads::{self, WORKLOADS, WorkloadVerdict, present_replica_set, unready_pods},
     },
+    stops::STOPPED,
 };
 use copepod_releases::judged;
 use copepod_store::View;
@@ -52,29 +54,34 @@ pub fn verdicts(view: &View, release: &Release, now: Timestamp) -> Vec<WorkloadV
     let namespace = &release.metadata.namespace;
     let members = judged::objects(view, namespace, &release.spec).into_iter().map(|it| it.member);
     let applied = members.filter(|member| WORKLOADS.contains(&member.resource()) && !release.holds_back(member));
-    applied.filter_map(|member| verdict(view, &member.key(namespace), now)).collect()
+
+    let needed = if release.status.phase == ReleasePhase::Migrating { awaited(view, release) } else { Vec::new() };
+    let judge = |member: &ReleasedObject| {
+        let key = member.key(namespace);
+        let workload = view.object(&key);
+        if let Some(why) = workload.filter(|_| needed.contains(&member)).and_then(|it| idle_dependency(it)) {
+            return Some(WorkloadVerdict::new(&key, RolloutOutlook::Stuck, why));
+        }
+
+        let mut verdict = verdict(view, &key, now)?;
+        if let Some(workload) = workload {
+            verdict.defer_to_dependency(workload);
+        }
+        Some(verdict)
+    };
+    applied.filter_map(judge).collect()
 }
 
 /// Whether the steps that were applied allow the next one: migrations are complete, and no service has old pods left.
 /// How far a service's new pods have to be is for the pod of the migration to await, by its `depends_on`.
 pub fn of_steps(view: &View, release: &Release, now: Timestamp) -> Progress {
-    let applied = release.spec.objects.iter().filter(|object| object.step.is_some() && !release.holds_back(object));
-    let awaited = applied.filter(|object| object.migration || !object.service.is_empty() && is_lasting(object));
-
-    // A first release also starts services that no migration needs. They may crash until the migration is complete.
-    let needed = copepod_releases::needed_by_first_migrations(view, release);
-    let awaited = awaited.filter(|object| needed.as_ref().is_none_or(|needed| needed.contains(&object.service)));
-
-    worst(awaited.map(|member| match Workload::find(view, release, member, now) {
+    worst(awaited(view, release).into_iter().map(|member| match Workload::find(view, release, member, now) {
         Err(deleted) => deleted,
         Ok(job) if member.migration => job.migration(),
-        Ok(service) if service.object.value()["spec"]["replicas"] == 0 => {
-            let start = format!("copepod scale {} --replicas 1 -n {}", service.label, release.metadata.namespace);
-            service.waits(&format!("a migration needs it, and it is scaled to 0; `{start}` starts it"), None)
-        }
-        Ok(service) => match service.rollout() {
-            Progress::Waits { .. } if service.has_only_new_pods() => Progress::Done,
-            progress => progress,
+        Ok(service) => match (idle_dependency(service.object), service.rollout()) {
+            (Some(why), _) => service.waits(&why, None),
+            (None, Progress::Waits { .. }) if service.has_only_new_pods() => Progress::Done,
+            (None, progress) => progress,
         },
     }))
 }
@@ -96,14 +103,19 @@ pub fn of_rollout(view: &View, release: &Release, now: Timestamp) -> Progress {
         return progress;
     }
     let is_of_project = |pod: &&Arc<Object>| pod.meta.labels.get(PROJECT_LABEL) == Some(&release.spec.project);
-    let is_reachable = |node: &Arc<str>| {
-        view.object(&Key::new(NODES, "", node.clone())).is_some_and(|it| it.node_facts().health == NodeReadiness::Ready)
-    };
     let mut pods = view.objects(&PODS, Some(namespace)).filter(is_of_project).chain(pods_of_release(view, release));
-    match pods.find(|pod| pod.meta.is_terminating() && pod.node.as_ref().is_some_and(is_reachable)) {
+    match pods.find(|pod| is_stopping(view, pod)) {
         Some(pod) => Progress::Waits { message: format!("pod {} is terminating", pod.key.name()), suspect: None },
         None => Progress::Done,
     }
+}
+
+/// Returns whether a pod is terminating on a node that can report its end.
+pub fn is_stopping(view: &View, pod: &Object) -> bool {
+    let is_reachable = |node: &Arc<str>| {
+        view.object(&Key::new(NODES, "", node.clone())).is_some_and(|it| it.node_facts().health == NodeReadiness::Ready)
+    };
+    pod.meta.is_terminating() && pod.node.as_ref().is_some_and(is_reachable)
 }
 
 /// Returns the failure of a Job that this apply has created, other than a migration or a Compose task.
@@ -124,6 +136,29 @@ pub fn failed_job(view: &View, release: &Release, now: Timestamp) -> Option<(Str
         (is_new && delay.outlook == RolloutOutlook::Hopeless)
             .then(|| (format!("{}: {}", job.label, delay.why), job.place("", "")))
     })
+}
+
+/// Returns the applied migrations of a release, and the applied services that its migrations need.
+fn awaited<'a>(view: &View, release: &'a Release) -> Vec<&'a ReleasedObject> {
+    let applied = release.spec.objects.iter().filter(|object| object.step.is_some() && !release.holds_back(object));
+    let awaited = applied.filter(|object| object.migration || !object.service.is_empty() && is_lasting(object));
+
+    // A first release also starts services that no migration needs. They may crash until the migration is complete.
+    let needed = copepod_releases::needed_by_first_migrations(view, release);
+    awaited.filter(|object| needed.as_ref().is_none_or(|needed| needed.contains(&object.service))).collect()
+}
+
+/// Explains why a service that a migration needs will get no pod.
+fn idle_dependency(service: &Object) -> Option<String> {
+    let (label, namespace) = (config_copies::label(&service.key.resource, service.key.name()), service.key.namespace());
+    let (state, command) = if service.meta.annotations.contains_key(STOPPED) {
+        ("stopped", format!("start {label}"))
+    } else if service.value()["spec"]["replicas"] == 0 {
+        ("scaled to 0", format!("scale {label} --replicas 1"))
+    } else {
+        return None;
+    };
+    Some(format!("a migration needs it, and it is {state}; `copepod {command} -n {namespace}` starts it"))
 }
 
 /// Adds to the shared verdict what only other controllers know.
