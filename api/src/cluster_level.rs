@@ -31,6 +31,8 @@ impl ClusterLevel {
     pub const NAMESPACE: &str = "kube-system";
     pub const CONFIG_MAP: &str = "copepod-upgrade";
     pub const KEY: &str = "level";
+    /// The key with the PVCs that the conversion has declared shared, as `NAMESPACE/NAME` separated by spaces.
+    pub const SHARED_CLAIMS_KEY: &str = "sharedClaims";
     /// The only user who may write that ConfigMap.
     pub const WRITER: &str = "system:upgrade";
 
@@ -78,10 +80,14 @@ pub enum Gate {
     ReviewedDeletions,
     /// Servers refuse to take a mount from the PVC with its data. A leader of 0.5.0 only warns, which clients print.
     ReviewedMounts,
+    /// Nodes hold a second writer on a local volume. Replicas of 0.5.0 needed no declaration to share one, so the
+    /// conversion adds it to their PVCs, and the upgrade lists those.
+    HeldWriters,
 }
 
 impl Gate {
     pub const ALL: &[Gate] = &[
+        Gate::HeldWriters,
         Gate::OptionalAcmeContact,
         Gate::LongerGracePeriod,
         Gate::ImpliedCapabilities,
@@ -94,7 +100,9 @@ impl Gate {
         match self {
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
-            Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => ClusterLevel(6),
+            Gate::HeldWriters | Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => {
+                ClusterLevel(6)
+            }
         }
     }
 

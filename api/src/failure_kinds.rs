@@ -92,6 +92,8 @@ pub enum VolumeFailureKind {
     Lost,
     /// The PVC waits for `copepod restore`.
     AwaitsRestore,
+    /// Another pod of the same workload writes to the volume, and is not about to exit.
+    SecondWriter,
     Other,
 }
 
@@ -102,12 +104,16 @@ impl VolumeFailureKind {
             VolumeFailureKind::SourceNotFound => "SourceNotFound",
             VolumeFailureKind::Lost => "VolumeLost",
             VolumeFailureKind::AwaitsRestore => "AwaitsRestore",
+            VolumeFailureKind::SecondWriter => "SecondWriter",
             VolumeFailureKind::Other => "FailedMount",
         }
     }
 
     pub fn from_reason(reason: &str) -> VolumeFailureKind {
-        use VolumeFailureKind::{AwaitsRestore, Lost, Other, SourceNotFound};
-        [SourceNotFound, Lost, AwaitsRestore].into_iter().find(|kind| kind.reason() == reason).unwrap_or(Other)
+        use VolumeFailureKind::{AwaitsRestore, Lost, Other, SecondWriter, SourceNotFound};
+        [SourceNotFound, Lost, AwaitsRestore, SecondWriter]
+            .into_iter()
+            .find(|kind| kind.reason() == reason)
+            .unwrap_or(Other)
     }
 }

@@ -41,6 +41,14 @@ pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 /// same, but access modes cannot be changed.
 pub const SHARED_ANNOTATION: &str = "copepod.io/shared";
 
+/// How to allow several writers, as the end of a message.
+pub const SHARING_ADVICE: &str = "if the pods can share these files, declare the volume shared: set `x-copepod: {shared: \
+                                  true}` on it in a Compose file, or annotate its PVC with copepod.io/shared=true";
+
+/// On a pod, by its controller: its workload, such as `deployment/db`. The node does not start the pod while another pod
+/// of that workload writes to one of its local volumes, unless the volume is shared.
+pub const WRITER_ANNOTATION: &str = "local.copepod.io/writer";
+
 /// On a PVC: the size that it requests only because a PVC must request one. That size is not enforced.
 /// It is a label because a restored or adopted PVC keeps its labels.
 pub const NOMINAL_SIZE_LABEL: &str = "local.copepod.io/nominal-size";
@@ -110,6 +118,13 @@ pub fn is_bound_to(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
 pub fn is_single_pod(claim: &PersistentVolumeClaim) -> bool {
     let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
     modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
+}
+
+/// Whether the claim declares that the replicas of a workload may write to it together.
+pub fn is_shared(claim: &PersistentVolumeClaim) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    let annotation = claim.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SHARED_ANNOTATION));
+    modes.any(|mode| mode == "ReadWriteMany") || annotation.is_some_and(|it| it == "true") && !is_single_pod(claim)
 }
 
 /// The claim that a volume is bound to or reserved for.

@@ -50,6 +50,9 @@ pub const HELD_CONDITION: &str = "copepod.io/RolloutHeld";
 /// The reason of `HELD_CONDITION` while the new pods would wait for another Compose service.
 pub const AWAITS_SERVICE: &str = "WaitingForService";
 
+/// The reason of `HELD_CONDITION` while a new pod would fit on no node, or its configuration is missing.
+pub const CANNOT_START: &str = "ReplacementCannotStart";
+
 /// How many seconds the containers of such a pod must have run before it is available. Without a probe, a container is
 /// ready as soon as it starts, even if it exits a millisecond later.
 pub fn min_uptime(template: &PodTemplateSpec) -> u32 {

@@ -79,6 +79,11 @@ pub fn is_obstacle_condition(type_: &str) -> bool {
     type_.starts_with(IMAGE_CONDITION_PREFIX) || type_.starts_with(VOLUME_CONDITION_PREFIX)
 }
 
+/// Whether the pod's node keeps it from starting, because another pod of its workload writes to one of its volumes.
+pub fn is_second_writer(pod: &Pod) -> bool {
+    reasons(pod, VOLUME_CONDITION_PREFIX).any(|(_, reason)| reason == VolumeFailureKind::SecondWriter.reason())
+}
+
 /// The reason of a container's image condition during a long download. Its message is the progress: `42%`.
 pub const PULLING: &str = "Pulling";
 

@@ -12,12 +12,12 @@ use k8s_openapi::api::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{HELD_CONDITION, ROLLED_BACK_CONDITION, min_uptime, uptime_due};
+use super::{CANNOT_START, HELD_CONDITION, ROLLED_BACK_CONDITION, min_uptime, uptime_due};
 use crate::{
     Object, Timestamp,
     compose::{self, tasks},
     pod::{
-        obstacles::{self, PullFailureKind, StartObstacle},
+        obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
         status,
     },
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
@@ -104,9 +104,12 @@ impl WorkloadDelay {
 
     /// Returns the delay that a `HELD_CONDITION` with this reason and message reports.
     fn held(reason: &Option<String>, message: &Option<String>) -> WorkloadDelay {
-        // A reason that is not a failure counts as `Other`, which waits.
-        let failure = PullFailureKind::from_reason(reason.as_deref().unwrap_or_default());
-        WorkloadDelay::new(RolloutOutlook::of_pull(failure), message.as_deref().unwrap_or_default())
+        let outlook = match reason.as_deref().unwrap_or_default() {
+            CANNOT_START => RolloutOutlook::Stuck,
+            // A reason that is not a failure counts as `Other`, which waits.
+            reason => RolloutOutlook::of_pull(PullFailureKind::from_reason(reason)),
+        };
+        WorkloadDelay::new(outlook, message.as_deref().unwrap_or_default())
     }
 
     /// For a Deployment, StatefulSet, DaemonSet, Job or pod.
@@ -276,8 +279,8 @@ impl<'a> PodDelay<'a> {
             }
             _ if self.needs_a_change() => RolloutOutlook::Stuck,
             PodDelay::Gated { .. } | PodDelay::Unschedulable { .. } => RolloutOutlook::Stuck,
-            PodDelay::Waiting { obstacle: Some(volume @ StartObstacle::Volume { .. }), .. }
-                if volume.is_fault_of_pod() =>
+            PodDelay::Waiting { obstacle: Some(volume @ StartObstacle::Volume { kind, .. }), .. }
+                if volume.is_fault_of_pod() || *kind == VolumeFailureKind::SecondWriter =>
             {
                 RolloutOutlook::Stuck
             }

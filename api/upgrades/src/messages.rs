@@ -51,6 +51,9 @@ pub struct UpgradeStatus {
     pub level: ClusterLevel,
     pub machines: Vec<UpgradeMachine>,
     pub state: UpgradeState,
+    /// The PVCs that the upgrade has declared shared, as `NAMESPACE/NAME`, until it is finalized.
+    #[serde(default, rename = "sharedClaims")]
+    pub shared_claims: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -37,12 +37,13 @@ pub struct Conversion {
     pub txn: Txn,
     /// What takes effect because of the conversion, for the administrator.
     pub notes: Vec<String>,
+    /// What changes in the ConfigMap of the cluster level.
+    level_data: Vec<(&'static str, String)>,
 }
 
 /// Returns whether a cluster exists, and has a level that this release does not run.
 pub fn is_below_oldest_level(view: &View) -> bool {
-    // A new cluster gets this namespace and its level in one transaction.
-    view.level() < ClusterLevel::OLDEST && view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_some()
+    view.level() < ClusterLevel::OLDEST && is_founded(view)
 }
 
 /// Returns the changes that bring a state up to date. `random` becomes the UID if an object has to be created.
@@ -57,9 +58,21 @@ pub fn convert(view: &View, now: Timestamp, random: u128) -> Conversion {
     }
 
     if is_below_oldest_level(view) {
-        conversion.raise_level(view, now, random);
+        conversion.level_data.push((ClusterLevel::KEY, ClusterLevel::OLDEST.to_string()));
+    }
+    if !conversion.level_data.is_empty() {
+        conversion.write_level_data(view, now, random);
     }
     conversion
+}
+
+fn is_founded(view: &View) -> bool {
+    // A new cluster gets this namespace and its level in one transaction.
+    view.object(&Key::new(NAMESPACES, "", ClusterLevel::NAMESPACE)).is_some()
+}
+
+fn level_config_map() -> Key {
+    Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP)
 }
 
 impl Conversion {
@@ -76,19 +89,24 @@ impl Conversion {
         self.txn.ops.push(Op::Delete { key: object.key.clone(), expect: Precondition::Present });
     }
 
-    fn raise_level(&mut self, view: &View, now: Timestamp, random: u128) {
-        let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
-        let level = json!(ClusterLevel::OLDEST.to_string());
+    fn write_level_data(&mut self, view: &View, now: Timestamp, random: u128) {
+        let key = level_config_map();
+        let data = std::mem::take(&mut self.level_data);
+        let write = |value: &mut Value| {
+            for (name, text) in data {
+                set_field(value, ["data", name], text.into());
+            }
+        };
         if let Some(stored) = view.object(&key) {
-            return self.edit(stored, |value| set_field(value, ["data", ClusterLevel::KEY], level));
+            return self.edit(stored, write);
         }
 
         let metadata = json!({
             "namespace": key.namespace(), "name": key.name(), "creationTimestamp": time::rfc3339(now),
             "uid": format!("{random:032x}"),
         });
-        let value =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {ClusterLevel::KEY: level}});
+        let mut value = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+        write(&mut value);
         self.txn.ops.push(Op::Put { key, body: EncodedObject::encode(&value), expect: Precondition::Absent });
     }
 }

@@ -3,7 +3,11 @@
 use copepod_api::{
     Resource,
     node::mesh::{MESH_ANNOTATION, NodeMeshInfo, PodEncryption},
-    resource::{BACKUP_SCHEDULES, CRON_JOBS, DEPLOYMENTS, NODES, SERVICE_CIDRS},
+    persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION},
+    resource::{
+        BACKUP_SCHEDULES, CRON_JOBS, DEPLOYMENTS, HORIZONTAL_POD_AUTOSCALERS, NODES, PERSISTENT_VOLUME_CLAIMS,
+        SERVICE_CIDRS, STORAGE_CLASSES,
+    },
     stops::STOPPED,
     volume_operations::VOLUME_OPERATIONS,
 };
@@ -142,4 +146,48 @@ fn a_schedule_gets_the_repository_of_its_last_backup() {
         let view = converted(&state(2, &[(&key, schedule)]));
         assert_eq!(view.object(&key).unwrap().value()["status"]["repository"], expected, "{status}");
     }
+}
+
+#[test]
+fn the_claim_of_several_replicas_is_declared_shared_once() {
+    let class = Key::new(STORAGE_CLASSES, "", "local");
+    let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+    let workload = Key::new(DEPLOYMENTS, "shop", "web");
+    let autoscaler = Key::new(HORIZONTAL_POD_AUTOSCALERS, "shop", "web");
+    let deployment = |replicas: u32| {
+        let pod = json!({
+            "containers": [{"name": "c", "volumeMounts": [{"name": "d", "mountPath": "/data"}]}],
+            "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}],
+        });
+        json!({"spec": {"replicas": replicas, "template": {"spec": pod}}})
+    };
+    let cluster = |level: u32, replicas: u32, max: u32, mode: &str| {
+        let target = json!({"kind": "Deployment", "name": "web"});
+        let objects = [
+            (&class, json!({"provisioner": LOCAL_PROVISIONER})),
+            (&claim, json!({"spec": {"storageClassName": "local", "accessModes": [mode]}})),
+            (&workload, deployment(replicas)),
+            (&autoscaler, json!({"spec": {"scaleTargetRef": target, "maxReplicas": max}})),
+        ];
+        converted(&state(level, &objects))
+    };
+    let is_shared = |view: &View| annotations(view, &claim)[SHARED_ANNOTATION] == "true";
+
+    for (level, replicas, max, mode, expected) in [
+        (5, 2, 1, "ReadWriteOnce", true),
+        (1, 2, 1, "ReadWriteOnce", true),
+        (5, 1, 3, "ReadWriteOnce", true),
+        (5, 1, 1, "ReadWriteOnce", false),
+        (5, 2, 1, "ReadWriteOncePod", false),
+        (6, 2, 1, "ReadWriteOnce", false),
+    ] {
+        let view = cluster(level, replicas, max, mode);
+        let listed = &view.object(&level_config_map()).unwrap().value()["data"][ClusterLevel::SHARED_CLAIMS_KEY];
+        assert_eq!([is_shared(&view), listed == "shop/data"], [expected; 2], "{level} {replicas} {max} {mode}");
+    }
+
+    let view = cluster(5, 1, 1, "ReadWriteOnce");
+    let mut scaled = Conversion::default();
+    scaled.edit(view.object(&workload).unwrap(), |value| value["spec"] = deployment(2)["spec"].clone());
+    assert!(!is_shared(&converted(&view.apply(&scaled.txn, NOW).unwrap().0)));
 }

@@ -30,6 +30,7 @@ mod release_records;
 mod resource_quota;
 mod rollout_annotations;
 mod runtime_class;
+mod second_writers;
 mod served_routes;
 mod service_account;
 mod standby_intervals;
@@ -105,6 +106,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     compose_networks,
     pod_resize,
     autoscaler_limits,
+    second_writers,
     generated_objects,
     cluster_level,
     acme_setting,

@@ -57,7 +57,7 @@ use images::has_template;
 pub use images::pushed_source;
 pub use ownership::has_ended;
 pub use pushed_tags::move_tags;
-pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config};
+pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config, missing_config};
 pub use revert::{revert_rollout, revert_steps};
 use serde_json::Value;
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};

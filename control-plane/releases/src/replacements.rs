@@ -3,7 +3,7 @@
 //! In Kubernetes, only an edit of a template starts a rollout, so a database is safe with the default strategy as long
 //! as nobody edits it. Copepod also changes templates, to restart pods for new configuration and to pin images. The
 //! user has not chosen a strategy for those changes, so they must not give a volume of any kind a second writer. For
-//! local volumes, `controllers/src/storage/local/writers.rs` extends this to every change.
+//! local volumes, `store/src/writers.rs` extends this to every change.
 
 use std::{borrow::Cow, sync::Arc};
 

@@ -154,6 +154,21 @@ pub fn incomplete_config(view: &View, workload: &Object) -> Option<String> {
     incomplete_after(view, workload.key.namespace(), workload.value(), &BTreeMap::new())
 }
 
+/// Returns a ConfigMap or Secret that new pods of a workload require, and that is missing or incomplete. Pods that are
+/// pinned to copies do not read the originals.
+pub fn missing_config(view: &View, workload: &Object) -> Option<String> {
+    let template = at(workload.value(), "spec.template");
+    if at(template, "metadata.annotations").get(config_copies::PINS).is_some() {
+        return None;
+    }
+
+    let absent = uses::of_pod(at(template, "spec")).into_iter().find(|used| {
+        !used.is_optional
+            && view.object(&Key::new(used.resource.clone(), workload.key.namespace(), used.name)).is_none()
+    });
+    absent.map(|used| config_copies::label(&used.resource, used.name)).or_else(|| incomplete_config(view, workload))
+}
+
 /// Returns the `incomplete_config` of a workload after a transaction that makes these changes and applies `manifest`.
 fn start_obstacle(
     view: &View,

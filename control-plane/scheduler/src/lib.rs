@@ -428,6 +428,23 @@ pub fn choose_node(view: &View, pod: &Pod) -> Result<String, String> {
     }
 }
 
+/// Checks that a pod like this one would get a node once some pods are gone, if need be by preemption.
+pub fn check_fit(view: &View, pod: &Pod, is_gone: &dyn Fn(&Object) -> bool) -> Result<(), String> {
+    let mut scheduler = Scheduler::new();
+    scheduler.read_view(view);
+    let table = &mut scheduler.table;
+    for gone in view.objects(&resource::PODS, None).filter(|other| is_gone(other)) {
+        table.remove(&gone.key.name);
+    }
+
+    let shape = PodShape::of(pod);
+    let Some(ScheduleResult::Unschedulable(why)) = selection::schedule_class(table, view, &shape, 1).pop() else {
+        return Ok(());
+    };
+    let rows: Vec<usize> = table.rows().collect();
+    if rows.into_iter().any(|row| preemption::could_preempt(table, &shape, row)) { Ok(()) } else { Err(why) }
+}
+
 /// Why a pod is on its node, or on none: its binding, its scheduling gates, or a line for every node.
 pub fn explain(view: &View, pod: &Pod, _now: Timestamp) -> Plan {
     let spec = pod.spec.as_ref();

@@ -21,6 +21,7 @@ mod pod_counts;
 pub mod resume_point;
 mod service_index;
 pub mod view;
+pub mod writers;
 
 pub use apply::{TxnError, WatchEvent, WatchEventKind};
 pub use cluster_store::{ClusterStore, Cursor, LeaderLocation};

@@ -19,7 +19,7 @@ use futures::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 use tokio::{task::JoinHandle, time::timeout};
 
-use crate::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers};
+use crate::{ClusterUpgrades, StoredUpgrade, machines::NodeAnswers, shared_claims};
 
 /// How long a request waits for the checks. Then the client asks again, and they go on meanwhile.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -40,11 +40,12 @@ impl UpgradeEndpoint for UpgradeCommands {
         Box::pin(async move {
             // The state is read first, so that the machines are never older than a rollout that has ended.
             let StoredUpgrade { level, state, .. } = StoredUpgrade::read(&self.0.store.view());
+            let shared_claims = shared_claims(&self.0.store.view());
             let machines = match asks_nodes {
                 true => self.0.survey_with_nodes(&mut NodeAnswers::new()).await,
                 false => self.0.survey().await,
             };
-            json!(UpgradeStatus { level, machines, state })
+            json!(UpgradeStatus { level, machines, state, shared_claims })
         })
     }
 

@@ -13,8 +13,8 @@ use std::{
 };
 
 use copepod_api::{
-    ClusterLevel, Key, Request, Revision, Status, StatusResult, Timestamp, User, k8s_openapi::api::core::v1::ConfigMap,
-    resource::CONFIG_MAPS,
+    ClusterLevel, Gate, Key, Request, Revision, Status, StatusResult, Timestamp, User,
+    k8s_openapi::api::core::v1::ConfigMap, resource::CONFIG_MAPS,
 };
 use copepod_apiserver::Forwarder;
 use copepod_binaries::BinaryStore;
@@ -88,6 +88,14 @@ impl StoredUpgrade {
         let revision = object.map(|object| object.revision);
         StoredUpgrade { level: view.level(), state: state.unwrap_or_default(), revision }
     }
+}
+
+/// Returns the PVCs that the conversion has declared shared, until the upgrade is finalized.
+fn shared_claims(view: &View) -> Vec<String> {
+    let object = view.object(&Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP));
+    let list = object.and_then(|object| object.value()["data"][ClusterLevel::SHARED_CLAIMS_KEY].as_str());
+    let list = list.filter(|_| view.level() < Gate::HeldWriters.level());
+    list.into_iter().flat_map(str::split_whitespace).map(str::to_owned).collect()
 }
 
 impl ClusterUpgrades {

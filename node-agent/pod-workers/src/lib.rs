@@ -11,7 +11,6 @@ mod container_stop;
 mod declared_volumes;
 mod device_plugins;
 mod etc_files;
-mod former_writers;
 mod host_ports;
 mod launcher;
 mod manager;
@@ -29,6 +28,7 @@ mod ulimits;
 mod unconfirmed;
 mod volumes;
 mod worker;
+mod writers;
 
 pub use admission::NodeAdmission;
 pub use checkpoints::PodCheckpoints;

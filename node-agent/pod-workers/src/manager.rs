@@ -40,6 +40,9 @@ impl PodWorkers {
     pub async fn start(parts: WorkerParts, view: NodeViewReader) -> Result<Arc<PodWorkers>, RuntimeError> {
         let found = parts.runtime.list().await?;
         checkpoints::remove_legacy_volumes(&parts.node.data_dir.join("pods"), &found);
+        for sandbox in found.iter().filter(|sandbox| !sandbox.containers.is_empty()) {
+            parts.volumes.writers.adopt(&sandbox.spec.pod.uid);
+        }
         let workers = PodWorkers {
             parts: Arc::new(parts),
             applied: Mutex::new(view.current()),

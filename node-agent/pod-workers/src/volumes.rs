@@ -9,7 +9,7 @@ use std::{
 };
 
 use copepod_api::{Timestamp, persistent_volumes, pod::volumes::without_unused, volume_state::VolumeMarks};
-use copepod_assignments::{NodeView, NodeViewReader};
+use copepod_assignments::NodeViewReader;
 use copepod_base::{lock, task};
 use copepod_cluster_client::ServiceAccountTokens;
 use copepod_host::{
@@ -27,7 +27,7 @@ use k8s_openapi::api::core::v1::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, former_writers, rehearsal};
+use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, rehearsal, writers::VolumeWriters};
 
 /// After this time, and again at this interval, a volume that is still being prepared is reported.
 const STALL_INTERVAL: Duration = Duration::from_secs(30);
@@ -41,6 +41,7 @@ pub struct PodVolumes {
     storage: Arc<LocalVolumes>,
     csi: Arc<NodeCsi>,
     images: Arc<ImageManager>,
+    pub(crate) writers: VolumeWriters,
 }
 
 impl PodVolumes {
@@ -53,7 +54,7 @@ impl PodVolumes {
         csi: Arc<NodeCsi>,
         images: Arc<ImageManager>,
     ) -> PodVolumes {
-        PodVolumes { node, view, checkpoints, tokens, storage, csi, images }
+        PodVolumes { node, view, checkpoints, tokens, storage, csi, images, writers: VolumeWriters::default() }
     }
 
     pub fn pauses(&self) -> &PodPauses {
@@ -70,6 +71,11 @@ impl PodVolumes {
         !self.csi.mounts_of(uid).is_empty()
     }
 
+    /// Fails while another pod has volumes that this one must not use with it. `wake` is called when that one has exited.
+    pub fn admit(&self, pod: &Arc<Pod>, wake: impl FnOnce() + Send + 'static) -> Result<(), VolumeError> {
+        self.writers.admit(&self.view.current(), &self.checkpoints, &without_unused(pod), wake)
+    }
+
     /// Prepares the volumes that the pod's containers use. `abandoned` ends the pulls of image volumes.
     ///
     /// A call to a file system that hangs cannot be interrupted, so this keeps waiting and tells `on_stall`.
@@ -84,7 +90,6 @@ impl PodVolumes {
         if self.view.current().network().is_rehearsal() {
             rehearsal::check_inline_volumes(&pod)?;
         }
-        former_writers::check(&self.node, &self.view.current(), &self.checkpoints, &pod)?;
         self.tokens.obtain(&pod).await;
         let images = self.images.mount_volumes(&pod, abandoned).await?;
         let published = self.csi.mount(&pod, |claim| self.claimed(&pod, claim)).await?;
@@ -169,12 +174,6 @@ impl PodVolumes {
             return Err(format!("persistentvolumeclaim {claim:?} was not created for this pod").into());
         }
         spec::check_volume_mode(pod, &found)?;
-        if persistent_volumes::is_single_pod(&found)
-            && let Some(other) = self.holder_beside(&view, pod, claim)
-        {
-            let why = "volume uses the ReadWriteOncePod access mode and is already in use by another pod";
-            return Err(format!("{why}: {other} uses persistentvolumeclaim {claim:?}").into());
-        }
         let volume = view.bound_volume(&own.namespace, claim);
         let volume = volume.ok_or_else(|| format!("persistentvolumeclaim {claim:?} is not bound yet"))?;
         if view.network().is_rehearsal() {
@@ -199,24 +198,6 @@ impl PodVolumes {
         self.storage
             .admit(&found, &volume, self.checkpoints.is_running(&own))
             .map(|()| PersistentVolume::clone(&volume))
-    }
-
-    /// Another pod of this node that uses the claim: one that runs, or one that is older.
-    fn holder_beside(&self, view: &NodeView, pod: &Pod, claim: &str) -> Option<String> {
-        let runs = |pod: &Pod| self.checkpoints.is_running(&pod_ref(pod));
-        if runs(pod) {
-            return None;
-        }
-        let age = |pod: &Pod| (pod.metadata.creation_timestamp.as_ref().map(|time| time.0), pod.metadata.uid.clone());
-        let mut others = view.all::<Pod>().map(|(_, other)| other).chain(view.leaving().cloned());
-        let holder = others.find(|other| {
-            other.metadata.uid != pod.metadata.uid
-                && other.metadata.namespace == pod.metadata.namespace
-                && spec::final_phase(other).is_none()
-                && persistent_volumes::claims(other).any(|(_, name, _)| name == claim)
-                && (runs(other) || age(other) < age(pod))
-        });
-        holder?.metadata.name.clone()
     }
 }
 

@@ -204,6 +204,9 @@ impl PodWorker {
             self.observed.follow_clock(now);
             self.claim_ports();
             self.claim_room();
+            if self.is_over() && !self.is_there() && !self.observed.any_running() {
+                self.parts.volumes.writers.release(&self.pod_ref.uid);
+            }
             let desired = DesiredPod { pod: &self.pod, wanted: self.wanted };
             if next::abandons_pulls(desired, &self.observed) {
                 self.abandoned.cancel();
@@ -276,6 +279,7 @@ impl PodWorker {
     }
 
     fn end(&self) {
+        self.parts.volumes.writers.release(&self.pod_ref.uid);
         self.parts.host_ports.release(&self.pod_ref);
         self.parts.probes.forget(&self.pod_ref);
         self.parts.admission.release(&self.pod_ref.uid);

@@ -4,11 +4,16 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use copepod_api::{
+    FromJson,
     compose::pod_template,
     json::{at, find_number, find_text, has, list_at, map_at, set, text_at},
+    pod::{
+        obstacles::{self, VolumeFailureKind},
+        status,
+    },
     pulled_images, stops,
 };
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use serde_json::{Value, json};
 
 use super::{
@@ -65,9 +70,11 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
 
     let mut rows = vec![["SERVICE", "PROJECT", "STATE", "READY", "RESTARTS", "IMAGE", "PORTS"].map(str::to_owned)];
     let mut items = Vec::new();
+    let mut warnings = BTreeSet::new();
     for service in &listed {
         let workload = &service.workload;
         let pods = all_pods.of(&workload.kind.name, workload.name());
+        let held = pods.iter().find_map(|pod| second_writer(pod));
         let pods: Vec<Value> = pods.into_iter().map(|pod| with_only(pod, service.container.as_deref())).collect();
         let pods = Vec::from_iter(&pods);
         let template = pod_template(&workload.object);
@@ -80,9 +87,17 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         let ports =
             if service.name() == workload.service() { published_ports(template, &services) } else { Vec::new() };
 
+        let state = match held {
+            Some(why) => {
+                warnings.insert(why);
+                VolumeFailureKind::SecondWriter.reason()
+            }
+            None => state(&workload.object, &pods),
+        };
+
         items.push(json!({
             "service": service.name(), "workload": workload.label(), "project": workload.project(),
-            "state": state(&workload.object, &pods), "ready": ready(&pods), "desired": desired(&workload.object),
+            "state": state, "ready": ready(&pods), "desired": desired(&workload.object),
             "restarts": restarts, "images": images, "ports": ports,
         }));
 
@@ -90,7 +105,7 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         let cells = [
             if is_ambiguous { targets::shortened(&workload.label()) } else { service.name().to_owned() },
             workload.project().map(shown_name).unwrap_or_default(),
-            state(&workload.object, &pods).to_owned(),
+            state.to_owned(),
             desired(&workload.object).map(|desired| format!("{}/{desired}", ready(&pods))).unwrap_or_default(),
             restarts.to_string(),
             images.join(","),
@@ -103,6 +118,9 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         println!("{:#}", Value::Array(items));
     } else {
         print_table(&rows);
+    }
+    for warning in warnings {
+        eprintln!("warning: {warning}");
     }
     Ok(())
 }
@@ -197,6 +215,17 @@ fn ready(pods: &[&Value]) -> i64 {
 
 fn containers<'a>(pods: &[&'a Value]) -> Vec<&'a Value> {
     pods.iter().copied().flat_map(|pod| list_at(pod, "status.containerStatuses")).collect()
+}
+
+/// Describes a pod that its node holds, because another pod of its workload writes to its volume.
+fn second_writer(pod: &Value) -> Option<String> {
+    if is_ready(pod) || has(pod, "metadata.deletionTimestamp") {
+        return None;
+    }
+
+    let pod = Pod::from_value(pod).ok().filter(obstacles::is_second_writer)?;
+    let why = status::all_containers(&pod).map(obstacles::waiting_message).find(|why| !why.is_empty())?;
+    Some(format!("pod {} does not start: {}", pod.metadata.name.as_deref()?, why.replace(char::is_control, " ")))
 }
 
 fn state<'a>(workload: &Value, pods: &[&'a Value]) -> &'a str {

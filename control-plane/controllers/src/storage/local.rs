@@ -12,7 +12,6 @@ pub(super) mod deletions;
 pub mod size_limit;
 pub mod snapshots;
 pub mod tasks;
-pub mod writers;
 
 use copepod_api::{
     Key, Request, RequestAction, TypedObject, User,

@@ -20,13 +20,12 @@ use copepod_api::{
     resource::{DEPLOYMENTS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS},
 };
 use copepod_releases::replacements::exclusive_volume;
-use copepod_store::View;
+use copepod_store::{View, writers};
 use serde::Deserialize;
 
 use crate::{
     controller_refs::controller_of,
     pods,
-    storage::local::writers,
     workloads::deployment::rolling_update::{RollingUpdateLimits, is_recreate},
 };
 

@@ -14,7 +14,7 @@ use copepod_api::{
     resource, rollouts,
     selector::LabelSelector,
 };
-use copepod_store::{View, WatchEvent};
+use copepod_store::{View, WatchEvent, writers};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -290,6 +290,9 @@ fn create_missing<S: ReplicaKind>(
     // still fit.
     let burst = if replica_failure::is_refused(set.object()) { 1 } else { pod_creation::burst(set.object().size()) };
     let mut object = pod_creation::pod_from_template(set, &set.object().value()["spec"]["template"]);
+    let deployment =
+        controller_refs::controller_of(view, set.object()).filter(|_| writers::is_of_deployment(set.object()));
+    writers::mark_pod(deployment.unwrap_or(set.object()), &mut object);
     compose::mark_first_start(view, set.object(), &mut object);
     compose::drop_joining_affinity(view, set.object(), &mut object);
     super::deployment::prefer_prefetching_node(set.object(), &mut object);

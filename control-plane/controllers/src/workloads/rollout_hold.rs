@@ -4,13 +4,16 @@
 //! does not exist. So the controller first annotates the pod with `NextImages`. The leader has the pod's node download
 //! them, and records the outcome there (`loops/src/image_prefetch.rs`). A Compose service also waits until the services
 //! that it depends on have started, because their downloads would delay its new pod just as much.
+//! And no pod stops for a replacement that would fit on no node, or whose configuration is missing.
 //!
 //! Workloads that `copepod apply` has not applied keep the rollouts of Kubernetes, unless Copepod makes them stop first.
+
+mod obstacles;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    FromJson, Key, Object, Plan, Request, Timestamp, User,
+    FromJson, Key, NodeReadiness, Object, Plan, Request, Timestamp, User,
     compose::pod_template,
     json::{list_at, text_at},
     k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec},
@@ -19,25 +22,31 @@ use copepod_api::{
     pulled_images::{self, without_pin},
     pushed_images::{self, PushedImage},
     rollouts::{
-        AWAITS_SERVICE, HELD_CONDITION,
+        AWAITS_SERVICE, CANNOT_START, HELD_CONDITION,
         next_images::{NEXT_IMAGES, NextImages, PrefetchState},
     },
     template_pins::inlined,
     time::rfc3339,
     volume_copies::{PrefetchedImage, VolumeRecord},
 };
-use copepod_store::View;
+use copepod_store::{View, writers::stop_first_claims};
 use serde_json::{Value, json};
 
 use super::{
     compose,
     daemonset::node_eligibility::{NodeEligibility, NodeRequirements},
-    pod_moves::node_of,
+    pod_moves::{is_cordoned, node_of},
 };
-use crate::{requests, storage::local::writers::stop_first_claims, time};
+use crate::{requests, time};
 
 /// How often a held rollout is checked. A finished download wakes it at once; other services and nodes do not.
 const RECHECK_SECONDS: i64 = 1;
+
+/// The same while a new pod could not start, because that check reads all pods.
+const OBSTACLE_RECHECK_SECONDS: i64 = 5;
+
+/// The reason instead of `CANNOT_START` while the old pod's node is down or cordoned, which may end soon.
+const AWAITS_ROOM: &str = "WaitingForNode";
 
 /// The reason while the only node that could run the new pod accepts none.
 const AWAITS_NODE: &str = "NodeCordoned";
@@ -69,15 +78,19 @@ impl RolloutHold {
         }
         let previous = HoldCause::stored(workload);
 
+        let is_kept = |pod: &&Object| is_alive(pod) && (previous.is_some() || is_working(pod));
+        let kept: Vec<&Object> = outdated.map(|pod| &**pod).filter(is_kept).collect();
+
         // One download serves all pods of a node.
         let mut by_node: BTreeMap<&Key, (&Object, &Object)> = BTreeMap::new();
-        for pod in outdated.filter(|pod| is_alive(pod) && (previous.is_some() || is_working(pod))) {
+        for &pod in &kept {
             let Some(node) = node_of(view, pod).filter(|node| pulled_images::resolves(node)) else { continue };
             if pod.meta.annotations.contains_key(NEXT_IMAGES) || !by_node.contains_key(&node.key) {
                 by_node.insert(&node.key, (node, pod));
             }
         }
-        if by_node.is_empty() {
+        let can_download = !by_node.is_empty();
+        if kept.is_empty() || !can_download && previous.as_ref().is_some_and(|cause| !cause.is_obstacle()) {
             return RolloutHold { cause: previous, ..hold };
         }
 
@@ -96,9 +109,19 @@ impl RolloutHold {
         }
 
         if hold.cause.is_none()
+            && can_download
             && let Some(message) = compose::unstarted_dependency(view, workload)
         {
             hold.cause = Some(HoldCause { reason: AWAITS_SERVICE.to_owned(), message });
+        }
+
+        if hold.cause.is_none()
+            && let Some(message) = obstacles::find(view, workload, &template, &kept)
+        {
+            let is_away = |node: &Arc<Object>| is_cordoned(node) || node.node_facts().health != NodeReadiness::Ready;
+            let may_clear = kept.iter().filter_map(|pod| node_of(view, pod)).any(is_away);
+            let reason = if may_clear { AWAITS_ROOM } else { CANNOT_START };
+            hold.cause = Some(HoldCause { reason: reason.to_owned(), message });
         }
         hold
     }
@@ -130,7 +153,8 @@ impl RolloutHold {
 
         plan.requests.extend(self.requests.iter().cloned());
         plan.because(format!("its old pods keep running: {}", cause.message));
-        plan.requeue_at(time::after(now, RECHECK_SECONDS));
+        let seconds = if cause.is_obstacle() { OBSTACLE_RECHECK_SECONDS } else { RECHECK_SECONDS };
+        plan.requeue_at(time::after(now, seconds));
     }
 
     /// Returns the reason and the message of `HELD_CONDITION`, if the workload should have it.
@@ -188,6 +212,10 @@ impl HoldCause {
         let [reason, message] = ["reason", "message"].map(|field| text_at(condition, field).to_owned());
         let is_observed = workload.value()["status"]["observedGeneration"] == workload.meta.generation;
         is_observed.then_some(HoldCause { reason, message })
+    }
+
+    fn is_obstacle(&self) -> bool {
+        [CANNOT_START, AWAITS_ROOM].contains(&self.reason.as_str())
     }
 
     fn is_lasting(&self) -> bool {

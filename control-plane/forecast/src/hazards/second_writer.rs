@@ -3,30 +3,23 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Object, Resource,
+    Key, Object,
     compose::{PROJECT_LABEL, data_paths, pod_template},
     hazards::{Hazard, HazardKind},
     json::{find_number, text_at},
-    persistent_volumes::SHARED_ANNOTATION,
+    persistent_volumes::SHARING_ADVICE,
     releases::APPLY_SET,
-    resource::{
-        DAEMON_SETS, DEPLOYMENTS, HORIZONTAL_POD_AUTOSCALERS, PERSISTENT_VOLUME_CLAIMS, REPLICA_SETS,
-        REPLICATION_CONTROLLERS, STATEFUL_SETS,
-    },
-    stops::STOPPED,
+    resource::{DAEMON_SETS, HORIZONTAL_POD_AUTOSCALERS, PERSISTENT_VOLUME_CLAIMS},
 };
-use copepod_controllers::storage::local::writers::{has_surge, single_writer_claims, starts_first, written_claims};
-use copepod_store::View;
+use copepod_store::{
+    View,
+    writers::{
+        WORKLOADS, autoscaler_target, exclusive_claims, has_several_replicas, has_surge, may_have_several_replicas,
+        single_writer_claims, starts_first, written_claims,
+    },
+};
 
 use super::WriteReview;
-
-const WORKLOADS: [(&str, Resource); 5] = [
-    ("Deployment", DEPLOYMENTS),
-    ("StatefulSet", STATEFUL_SETS),
-    ("DaemonSet", DAEMON_SETS),
-    ("ReplicaSet", REPLICA_SETS),
-    ("ReplicationController", REPLICATION_CONTROLLERS),
-];
 
 pub(super) fn hazards(review: &WriteReview) -> Vec<Hazard> {
     let keys: BTreeSet<Key> =
@@ -34,7 +27,7 @@ pub(super) fn hazards(review: &WriteReview) -> Vec<Hazard> {
 
     let mut hazards = Vec::new();
     for workload in keys.iter().filter_map(|key| review.after.object(key)) {
-        let mut claims = single_writer_claims(review.after, workload);
+        let mut claims = single_writer_claims(review.after, workload.key.namespace(), workload.value());
         hazards.extend(rename_hazards(review, workload, &claims));
 
         // Other host paths are sockets, logs and the like, which pods share by design.
@@ -42,6 +35,12 @@ pub(super) fn hazards(review: &WriteReview) -> Vec<Hazard> {
         paths.retain(|_| !starts_first(workload.value()));
         if claims.is_empty() && paths.is_empty() || !runs_several_pods(review.after, workload) {
             continue;
+        }
+
+        // Such a DaemonSet stops first, whatever its strategy.
+        if workload.key.resource == DAEMON_SETS {
+            let exclusive = exclusive_claims(review.after, workload.key.namespace(), workload.value());
+            claims.retain(|claim| !exclusive.contains(claim));
         }
 
         // An autoscaler may never have been reviewed, so it does not cover a step to several replicas.
@@ -101,11 +100,14 @@ fn is_at_zero(workload: &Object) -> bool {
 fn hazard(review: &WriteReview, workload: &Object, claim: &str) -> Hazard {
     let kind = text_at(workload.value(), "kind").to_lowercase();
     let name = workload.key.name();
-    let effect = format!("let several pods of {kind}/{name} write to the PVC {claim}, which corrupts a database");
-    let fix = format!(
-        "if the pods can share these files, declare the volume shared: set `x-copepod: {{shared: true}}` on it in a \
-         Compose file, or annotate its PVC with {SHARED_ANNOTATION}=true"
-    );
+    let effect = if exclusive_claims(review.after, workload.key.namespace(), workload.value()).contains(&claim) {
+        format!(
+            "add pods to {kind}/{name} that cannot start, because a second writer on the PVC {claim} corrupts a database"
+        )
+    } else {
+        format!("let several pods of {kind}/{name} write to the PVC {claim}, which corrupts a database")
+    };
+    let fix = SHARING_ADVICE.to_owned();
 
     let key = Key::new(PERSISTENT_VOLUME_CLAIMS, workload.key.namespace(), claim);
     review.hazard_to(&key, HazardKind::SecondWriter, effect, Some(fix), "let several pods write to one volume")
@@ -127,15 +129,9 @@ fn host_path_hazard(review: &WriteReview, workload: &Object, path: &str) -> Haza
 /// Returns the workload whose number of pods a write to this object may change.
 fn workload_of(view: &View, key: Key) -> Option<Key> {
     if key.resource == HORIZONTAL_POD_AUTOSCALERS {
-        return target_of(view.object(&key)?);
+        return autoscaler_target(key.namespace(), view.object(&key)?.value());
     }
     WORKLOADS.iter().any(|(_, resource)| *resource == key.resource).then_some(key)
-}
-
-fn target_of(autoscaler: &Object) -> Option<Key> {
-    let target = &autoscaler.value()["spec"]["scaleTargetRef"];
-    let (_, resource) = WORKLOADS.into_iter().find(|(kind, _)| target["kind"] == *kind)?;
-    Some(Key::new(resource, autoscaler.key.namespace(), text_at(target, "name")))
 }
 
 /// Returns whether a workload may run several pods on one node: now, when it is started again, or under load.
@@ -144,18 +140,7 @@ fn runs_several_pods(view: &View, workload: &Object) -> bool {
         return has_surge(workload.value());
     }
 
-    let scales_out = |autoscaler: &Object| {
-        target_of(autoscaler).as_ref() == Some(&workload.key)
-            && find_number(autoscaler.value(), "spec.maxReplicas") > Some(1)
-    };
-
-    has_several_replicas(workload)
-        || view.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(workload.key.namespace())).any(|it| scales_out(it))
-}
-
-fn has_several_replicas(workload: &Object) -> bool {
-    let before_stop = workload.meta.annotations.get(STOPPED).and_then(|replicas| replicas.parse::<u32>().ok());
-    find_number(workload.value(), "spec.replicas") > Some(1) || before_stop > Some(1)
+    may_have_several_replicas(view, workload)
 }
 
 #[cfg(test)]
@@ -169,8 +154,8 @@ mod tests {
             core::v1::PersistentVolumeClaim,
             storage::v1::StorageClass,
         },
-        persistent_volumes::LOCAL_PROVISIONER,
-        stops,
+        persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION},
+        stops::{self, STOPPED},
     };
     use copepod_registry::{TxnEnv, transact};
     use serde_json::{Value, json};
@@ -334,9 +319,34 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_set_has_two_pods_on_a_node_only_with_a_surge() {
+    fn a_daemon_set_has_two_pods_on_a_node_only_with_a_surge_on_another_kind_of_volume() {
+        let disk = || claim(|it| it["spec"]["storageClassName"] = json!("disks"));
         let surge = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
-        assert!(is_refused(&[claim(|_| ())], workload::<DaemonSet>(|spec| spec["updateStrategy"] = surge)));
-        assert!(!is_refused(&[claim(|_| ())], workload::<DaemonSet>(|_| ())));
+        let surging = || workload::<DaemonSet>(|spec| spec["updateStrategy"] = surge.clone());
+
+        assert!(is_refused(&[disk()], surging()));
+        assert!(!is_refused(&[disk()], workload::<DaemonSet>(|_| ())));
+        assert!(!is_refused(&[claim(|_| ())], surging()));
+    }
+
+    #[test]
+    fn a_write_that_is_not_reviewed_gets_a_warning() {
+        let warns = |earlier: &[Request], request: Request| {
+            let class = create::<StorageClass>("", "local", json!({"provisioner": LOCAL_PROVISIONER}));
+            let view = commit(&commit(&cluster(), &[class]), earlier);
+            let mut seed = 7;
+            let env = &mut TxnEnv { now: Timestamp::UNIX_EPOCH, dice: &mut || roll(&mut seed) };
+            let done = transact(&view, &[request], env).unwrap();
+            done.replies[0].warnings.iter().any(|it| it.contains("only one pod of deployment/db will start"))
+        };
+        let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "db"});
+        let autoscaler = json!({"spec": {"scaleTargetRef": target, "maxReplicas": 3}});
+        let shared = claim(|it| it["spec"]["accessModes"] = json!(["ReadWriteMany"]));
+
+        assert!(warns(&[claim(|_| ())], database(2)));
+        assert!(warns(&[claim(|_| ()), database(1)], scale(2)));
+        assert!(warns(&[claim(|_| ()), database(1)], create::<HorizontalPodAutoscaler>("default", "a", autoscaler)));
+        assert!(!warns(&[claim(|_| ()), database(2)], scale(1)));
+        assert!(!warns(&[shared, database(1)], scale(2)));
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use copepod_api::{Object, k8s_openapi::api::core::v1::Pod};
 use copepod_forecast::VolumeGroup;
+use copepod_store::writers::{is_held_writer, is_single_pod, written_claims};
 
 use crate::{cluster::is_reporting, turn::Turn};
 
@@ -44,7 +45,12 @@ pub fn count_expected(group: &VolumeGroup) -> usize {
 pub fn judge(turn: &mut Turn<'_>, group: &VolumeGroup, n_expected: usize) -> PodArrival {
     let is_overdue = turn.has_lasted("arrival", READY_MAX);
     let pods = group.pods.values().filter(|pod| !pod.meta.is_terminating());
-    let (ready, late): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.facts().is_ready);
+    let (ready, mut late): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.facts().is_ready);
+
+    // A pod that waits for another writer would not start on any node.
+    let mut taken: Vec<&str> = ready.iter().flat_map(|pod| written_claims(pod.value())).collect();
+    taken.retain(|claim| ready.iter().any(|pod| is_single_pod(turn.view, pod.key.namespace(), claim)));
+    late.retain(|pod| !is_held_writer(pod) && !written_claims(pod.value()).iter().any(|claim| taken.contains(claim)));
 
     let runs = ready.iter().map(|pod| format!("ready {} {}", pod.meta.uid, pod.facts().restarts));
     if runs.filter(|run| turn.has_lasted(run, STEADY_MIN)).count() >= n_expected {

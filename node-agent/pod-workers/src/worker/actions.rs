@@ -72,6 +72,15 @@ impl PodWorker {
             let nothing = PodActionOutcome::Volumes(Ok(PreparedVolumes::new()));
             return self.note(WorkerMessage::Done(key, Box::new(nothing)));
         }
+
+        let waker = self.messages.clone();
+        if let Err(error) = parts.volumes.admit(&pod, move || drop(waker.send(WorkerMessage::RefreshVolumes))) {
+            // The outcome is recorded at once, because a wake that came before it would be lost.
+            let now = Timestamp::now();
+            self.volumes_prepared(Err(error), now);
+            return self.note(WorkerMessage::RetryDue(key));
+        }
+
         let lock = self.volumes_lock.clone();
         let abandoned = self.abandoned.clone();
         let messages = self.messages.clone();

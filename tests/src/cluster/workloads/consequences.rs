@@ -67,7 +67,15 @@ fn scale_and_delete_node_warn_about_their_consequences() {
     cluster.apply(&role.to_string());
     let scaler = log_in(&cluster, "bob", "scaler");
     let (output, warnings) = run(&cluster, &format!("{scaler}scale deployment/db --replicas 3"));
-    assert_eq!((&*output, &*warnings), ("deployment.apps/db scaled from 2 to 3\n", ""));
+    assert_eq!(output, "deployment.apps/db scaled from 2 to 3\n");
+    assert!(warnings.starts_with("warning: only one pod of deployment/db will start"), "{warnings}");
+    assert!(warnings.lines().count() == 1 && !warnings.contains("shop-data"), "{warnings}");
+
+    cluster.until("the node holds the other pods", || run(&cluster, "ps db").0.contains("SecondWriter"));
+    cluster.until("why gives the remedy", || run(&cluster, "why deployment/db").0.contains("copepod.io/shared=true"));
+    assert!(run(&cluster, "ps db").0.contains("1/3"));
+    run(&cluster, "annotate pvc shop-data copepod.io/shared=true");
+    cluster.until("they share the volume", || run(&cluster, "ps db").0.contains("3/3"));
 
     let refusal = cluster.fails(&["delete", "node", "n1"]);
     assert!(refusal.contains("--accept strands-data:default/shop-data"), "{refusal}");

@@ -3,11 +3,14 @@
 use copepod_api::{
     config_copies::ROLL_ON_CHANGE,
     k8s_openapi::api::{core::v1::Node, storage::v1::StorageClass},
-    persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION},
+    persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION, WRITER_ANNOTATION},
     pod::obstacles::PullFailureKind,
     pulled_images::{self, SHARES_IMAGES},
     pushed_images::KEEPS_IMAGES,
-    rollouts::next_images::{NextImages, PrefetchState},
+    rollouts::{
+        CANNOT_START,
+        next_images::{NextImages, PrefetchState},
+    },
 };
 use copepod_controllers::workloads::rollout_hold;
 use copepod_forecast::hazards::review;
@@ -102,6 +105,46 @@ impl Cluster {
         self.patch::<PersistentVolumeClaim>("data", json!({"metadata": {"annotations": annotations}}));
     }
 
+    /// Like `wait`, with a node that starts no marked pod while another pod runs.
+    fn wait_with_one_writer(&mut self) {
+        let mut play_node = |cluster: &mut Cluster| {
+            let pods: Vec<_> = cluster.view.objects(&PODS, None).filter(|pod| pod.node.is_some()).cloned().collect();
+            let is_free = pods.iter().all(|pod| !pod.facts().is_ready);
+            let may_start = |pod: &&Arc<Object>| {
+                !pod.facts().is_ready && (is_free || !pod.meta.annotations.contains_key(WRITER_ANNOTATION))
+            };
+
+            let request = if let Some(pod) = pods.iter().find(|pod| pod.meta.is_terminating()) {
+                let options = copepod_api::DeleteOptions { grace_period_seconds: Some(0), ..Default::default() };
+                Request::delete::<Pod>(&Cluster::admin(), "default", pod.key.name(), options)
+            } else if let Some(pod) = pods.iter().find(may_start) {
+                let since = copepod_api::time::rfc3339(cluster.now);
+                let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": since});
+                let patch = Patch::Merge(json!({"status": {"phase": "Running", "conditions": [ready]}}));
+                Request::of::<Pod>(
+                    &Cluster::admin(),
+                    "default",
+                    pod.key.name(),
+                    "status",
+                    RequestAction::Patch { patch },
+                )
+            } else {
+                return false;
+            };
+            cluster.submit(&[request]);
+            true
+        };
+
+        for _ in 0..3 {
+            self.advance_clock(10);
+            self.settle_with(&mut play_node);
+        }
+    }
+
+    fn ready_pods(&self) -> Vec<String> {
+        self.view.objects(&PODS, None).filter(|pod| pod.facts().is_ready).map(|pod| pod.meta.uid.clone()).collect()
+    }
+
     fn pod_uids(&self) -> Vec<String> {
         self.view.objects(&PODS, None).map(|pod| pod.meta.uid.clone()).collect()
     }
@@ -149,7 +192,7 @@ fn a_volume_without_a_single_writer_keeps_the_strategy() {
     let mut pair = database("db:1");
     pair["spec"]["replicas"] = json!(2);
 
-    for (workload, is_shared, most_pods) in [(database("db:1"), true, 2), (reader, false, 2), (pair, false, 3)] {
+    for (workload, is_shared, most_pods) in [(database("db:1"), true, 2), (reader, false, 2), (pair, true, 3)] {
         let mut cluster = prepared();
         cluster.release(files::<Deployment>(workload.clone(), "info")).unwrap();
         cluster.declare_shared(is_shared);
@@ -448,4 +491,88 @@ fn a_pod_does_not_stop_while_the_node_of_its_volume_is_cordoned() {
     cluster.submit(&[cordon(false)]);
     cluster.downloads_are(&PrefetchState::Pulled);
     assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
+}
+
+#[test]
+fn a_held_pod_blocks_neither_a_rollout_nor_scaling_down() {
+    fn check<T: TypedResource>(mode: &str, more: &Value) {
+        let mut cluster = prepared();
+        let change = |cluster: &mut Cluster, patch: Value| {
+            cluster.submit(&[Request::merge::<T>(&Cluster::admin(), "default", "db", patch)]);
+            cluster.wait_with_one_writer();
+            assert_eq!(cluster.ready_pods().len(), 1, "{} {mode} {more}", T::KIND);
+        };
+        let spec = json!({"accessModes": [mode], "resources": {"requests": {"storage": "1Gi"}}});
+        let mut workload = database("db:1");
+        workload["spec"].as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        cluster.submit(&[
+            apply::<ConfigMap>("settings", json!({})),
+            apply::<PersistentVolumeClaim>("data", json!({"spec": spec})),
+            apply::<T>("db", workload),
+        ]);
+        cluster.wait_with_one_writer();
+
+        let has_replicas = T::KIND != "DaemonSet";
+        if has_replicas {
+            change(&mut cluster, json!({"spec": {"replicas": 3}}));
+        }
+        let old = cluster.pod_uids();
+        change(&mut cluster, json!({"spec": {"template": {"metadata": {"annotations": {"edited": "yes"}}}}}));
+        assert!(cluster.pod_uids().iter().all(|uid| !old.contains(uid)), "{} {mode} {more}", T::KIND);
+
+        let running = cluster.ready_pods();
+        if has_replicas {
+            change(&mut cluster, json!({"spec": {"replicas": 1}}));
+        }
+        assert_eq!(cluster.pod_uids().len(), 1, "{} {mode} {more}", T::KIND);
+        assert!(T::KIND == "StatefulSet" || cluster.pod_uids() == running, "{} {mode} {more}", T::KIND);
+    }
+
+    for mode in ["ReadWriteOnce", "ReadWriteOncePod"] {
+        check::<Deployment>(mode, &json!({}));
+        check::<StatefulSet>(mode, &json!({}));
+        check::<StatefulSet>(mode, &json!({"podManagementPolicy": "Parallel"}));
+        check::<DaemonSet>(mode, &json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}));
+    }
+}
+
+#[test]
+fn a_pod_does_not_stop_for_a_replacement_that_cannot_start() {
+    fn check<T: TypedResource>(field: &str, value: &Value, expected: &str) {
+        let mut cluster = prepared();
+        let node = cluster.view.object(&Key::new(copepod_api::resource::NODES, "", "n1")).unwrap();
+        let all_memory = json!({"requests": {"memory": node.value()["status"]["allocatable"]["memory"]}});
+        let version = |setting: &str| {
+            let mut workload = database("db:1");
+            workload["spec"]["template"]["metadata"]["annotations"]["setting"] = json!(setting);
+            workload["spec"]["template"]["spec"]["containers"][0]["resources"] = all_memory.clone();
+            workload
+        };
+        cluster.release(files::<T>(version("a"), "info")).unwrap();
+        let first = cluster.pod_uids();
+
+        let mut broken = version("b");
+        broken["spec"]["template"]["spec"]["containers"][0][field] = value.clone();
+        cluster.release(files::<T>(broken, "info")).unwrap();
+        cluster.wait(30);
+        assert_eq!(cluster.ready_pods(), first, "{} {field}", T::KIND);
+
+        let workload = cluster.view.object(&Key::new(T::resource(), "default", "db")).unwrap();
+        let held = rollout_hold::held_condition(workload).unwrap();
+        assert!(held["reason"] == CANNOT_START && held["message"].as_str().unwrap().contains(expected), "{held}");
+
+        // This replacement fits only in the room of the old pod.
+        cluster.release(files::<T>(version("c"), "info")).unwrap();
+        cluster.wait(30);
+        assert!(cluster.ready_pods().len() == 1 && cluster.ready_pods() != first, "{} {field}", T::KIND);
+    }
+
+    for (field, value, expected) in [
+        ("resources", json!({"limits": {"memory": "100Ti"}}), "Insufficient memory"),
+        ("envFrom", json!([{"secretRef": {"name": "absent"}}]), "secret/absent"),
+    ] {
+        check::<Deployment>(field, &value, expected);
+        check::<StatefulSet>(field, &value, expected);
+        check::<DaemonSet>(field, &value, expected);
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use copepod_api::{ClusterLevel, Status, time::rfc3339};
+use copepod_api::{ClusterLevel, Status, persistent_volumes::SHARED_ANNOTATION, time::rfc3339};
 use copepod_upgrades::{
     BuildInfo, MachineContact, UpgradeMachine, UpgradePhase, UpgradeRollout, UpgradeStatus, first_few, locked_out,
     next_level,
@@ -124,7 +124,7 @@ pub fn describe_level(status: &UpgradeStatus) -> String {
         None if state.has_ended_well() => "; that happens automatically after 24 healthy hours".to_owned(),
         None => String::new(),
     };
-    printable(&match next_level(level, &status.machines) {
+    let description = match next_level(level, &status.machines) {
         Ok(next) if next == level && state.is_held => format!("the cluster is at level {level}{automatically}"),
         Ok(next) if next == level => format!("the cluster is at level {level}; there is nothing to finalize"),
         Ok(next) => format!(
@@ -133,7 +133,17 @@ pub fn describe_level(status: &UpgradeStatus) -> String {
             locked_out(next, &status.machines).map(|nodes| format!("\n{nodes}")).unwrap_or_default()
         ),
         Err(why) => format!("the cluster is at level {level}, and cannot be finalized yet: {why}"),
-    })
+    };
+    if status.shared_claims.is_empty() {
+        return printable(&description);
+    }
+
+    printable(&format!(
+        "these PVCs were declared shared, because their workloads may run several replicas: {}\n\
+         if one of them has a database, scale it to 1 replica and remove the PVC's annotation {SHARED_ANNOTATION}\n\
+         {description}",
+        status.shared_claims.join(", ")
+    ))
 }
 
 /// A row for each server, and one for all nodes that are alike. Only the checksum tells two builds of a commit apart.

@@ -9,6 +9,7 @@ use copepod_api::{
     },
     pod::node_affinity,
 };
+use copepod_store::writers;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -22,6 +23,7 @@ pub const HASH: &str = "controller-revision-hash";
 /// pods.
 pub fn for_node(set: &TypedObject<DaemonSet>, template: &PodSpec, revision: &TemplateRevision, node: &str) -> Value {
     let mut pod = pod_creation::pod_from_template(set, &revision.template);
+    writers::mark_pod(set.object(), &mut pod);
     set_field(&mut pod, ["metadata", "labels", HASH], json!(revision.hash));
     set_field(&mut pod, ["spec", "tolerations"], json!(node_eligibility::tolerations(template)));
     let path =

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use copepod_api::{Object, Timestamp};
+use copepod_store::writers::stop_first_claims;
 
 use super::{
     DaemonSetContext,
@@ -75,6 +76,11 @@ struct Limits {
 
 impl Limits {
     fn of(work: &DaemonSetContext<'_>, posts: &DaemonNodes<'_>) -> Limits {
+        // Only one of these pods can run, so no pod waits for another one to become available.
+        if !stop_first_claims(work.view, work.set.object()).is_empty() {
+            return Limits { surge: 0, unavailable: usize::MAX };
+        }
+
         let wanted = i32::try_from(posts.wanted().count()).unwrap_or(i32::MAX);
         let strategy = work.spec.update_strategy.as_ref().filter(|_| work.is_rolling());
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());

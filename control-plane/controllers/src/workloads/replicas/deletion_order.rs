@@ -18,7 +18,7 @@ use copepod_api::{
     CollectMap, Key, Object, PodPhase, Timestamp, TypedObject,
     resource::{NODES, PODS},
 };
-use copepod_store::View;
+use copepod_store::{View, writers::is_held_writer};
 
 use super::ReplicaKind;
 use crate::workloads::pod_moves::is_cordoned;
@@ -57,6 +57,8 @@ struct Rank<'a, Crowding> {
 struct Standing {
     is_assigned: bool,
     phase: u8,
+    /// False for a second writer that its node holds. The first one may be pending too, in its init containers.
+    may_start: bool,
     is_ready: bool,
     cost: i32,
     is_node_schedulable: bool,
@@ -162,6 +164,7 @@ fn candidate(pod: &Arc<Object>, is_node_schedulable: bool, now: Timestamp) -> Ca
             PodPhase::Unknown => 1,
             _ => 2,
         },
+        may_start: !is_held_writer(pod),
         is_ready: facts.is_ready,
         cost: pod.meta.annotations.get(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0),
         is_node_schedulable,

@@ -5,6 +5,7 @@ use copepod_api::{
     json::{field_mut, set_field},
     k8s_openapi::api::apps::v1::StatefulSet,
 };
+use copepod_store::writers;
 use serde_json::{Value, json};
 
 use super::volume_claims;
@@ -40,6 +41,7 @@ pub fn revision(pod: &Object) -> Option<&str> {
 pub fn pod(set: &TypedObject<StatefulSet>, ordinal: i64, template: &Value, revision: &str) -> Value {
     let name = name(set.key().name(), ordinal);
     let mut pod = pod_creation::pod_from_template(set, template);
+    writers::mark_pod(set.object(), &mut pod);
     for (label, value) in labels(&name, ordinal) {
         set_field(&mut pod, ["metadata", "labels", label], json!(value));
     }

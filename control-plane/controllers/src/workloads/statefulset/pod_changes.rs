@@ -10,10 +10,13 @@
 //! template is broken stays where it is, with `OrderedReady` even when the template is repaired: people have to delete
 //! the broken pod, as the section "Forced rollback" tells them. With `Parallel`, old pods that do not work are replaced
 //! first, and do not count against `maxUnavailable` (kubernetes/kubernetes#137409).
+//!
+//! If several pods name a PVC with one writer, only one of them can run. Then no step waits for a pod to be available.
 
 use std::sync::Arc;
 
 use copepod_api::{Key, Object, k8s_openapi::api::apps::v1::RollingUpdateStatefulSetStrategy, resource::PODS};
+use copepod_store::writers::stop_first_claims;
 
 use super::{StatefulSetContext, identity, ordinal_pods::OrdinalPods, volume_claims};
 use crate::{
@@ -70,7 +73,7 @@ fn fill<'a>(
     members: &OrdinalPods<'a>,
     burst: usize,
 ) -> bool {
-    let is_ordered = work.is_ordered();
+    let is_ordered = work.is_ordered() && !has_competing_writers(work, members);
     for ordinal in members.range.clone() {
         if draft.create.len() >= burst {
             return false;
@@ -115,7 +118,7 @@ fn obstacle(work: &StatefulSetContext<'_>, ordinal: i64) -> Option<String> {
 }
 
 fn shrink<'a>(draft: &mut StatefulPodChanges<'a>, work: &StatefulSetContext<'_>, members: &OrdinalPods<'a>) -> bool {
-    let is_ordered = work.is_ordered();
+    let is_ordered = work.is_ordered() && !has_competing_writers(work, members);
     for (_, pod) in members.surplus().rev() {
         let replica_state = members.replica_state(pod);
         let goes = match replica_state {
@@ -162,7 +165,11 @@ fn roll<'a>(
         .collect();
     let is_unproven = |pod: &Object| !is_old(pod) && members.is_available(pod) && members.is_young(pod);
     let n_unproven = members.wanted().filter(|(_, pod)| is_unproven(pod)).count() as i64;
-    let mut left = max_unavailable(rolling, work.replicas()) - members.n_unavailable() - n_unproven;
+    let allowed = match has_competing_writers(work, members) {
+        true => work.replicas().into(),
+        false => max_unavailable(rolling, work.replicas()),
+    };
+    let mut left = allowed - members.n_unavailable() - n_unproven;
     let (broken, working): (Vec<_>, Vec<_>) =
         old.into_iter().partition(|pod| members.replica_state(pod) == ReplicaState::Starting);
     let room = BURST.saturating_sub(draft.delete.len());
@@ -184,6 +191,12 @@ fn roll<'a>(
     if !draft.hold.is_holding() {
         draft.delete.extend(doomed);
     }
+}
+
+/// Whether the set has several pods, of which only one can run.
+fn has_competing_writers(work: &StatefulSetContext<'_>, members: &OrdinalPods<'_>) -> bool {
+    (work.replicas() > 1 || members.surplus().next().is_some())
+        && !stop_first_claims(work.view, work.set.object()).is_empty()
 }
 
 /// The number of ordinals, from the first, that keep the revision they have.

@@ -1,34 +1,41 @@
 //! The steps of a rollout that stops old pods before they have a replacement.
 
-use copepod_api::{Object, compose::pod_template, json::set_field, persistent_volumes::WrittenVolume, resource::PODS};
+use copepod_api::{
+    Object,
+    compose::pod_template,
+    json::set_field,
+    persistent_volumes::{WRITER_ANNOTATION, WrittenVolume},
+    resource::PODS,
+};
 use copepod_releases::replacements::{exclusive_volume, is_unwritten, overlaps_its_only_pod};
-use copepod_store::View;
+use copepod_store::{
+    View,
+    writers::{is_shared, stop_first_claims, written_claims},
+};
 use serde_json::{Value, json};
 
 use super::{
     DeploymentRollout,
     revision::{FAILURE, PREFETCHED_ON},
 };
-use crate::{
-    pods,
-    storage::local::writers::{is_shared, stop_first_claims, written_claims},
-    workloads::rollout_hold::RolloutHold,
-};
+use crate::{pods, workloads::rollout_hold::RolloutHold};
 
 impl DeploymentRollout<'_> {
     /// Returns the old sets whose pods have to exit before a new pod is created.
     ///
-    /// With `Recreate`, these are all. With one replica, they are those that write to one of the
-    /// `stop_first_claims`. Other volumes count only if it was not the user who replaced the template.
+    /// With `Recreate`, these are all. Otherwise they are those that write to one of the `stop_first_claims`. Other
+    /// volumes count only with one replica, and if it was not the user who replaced the template.
     pub fn sets_to_stop(&self, view: &View) -> Vec<usize> {
         if self.is_recreate() {
             return self.old().collect();
         }
 
         let deployment = self.deployment.object();
-        // If the new pod already exists beside the old one, stopping that prevents nothing, and it may be the only one
-        // that works.
-        let has_new_pod = self.new.is_some_and(|new| self.sets[new].replicas > 0);
+        // If a server of 0.5.0 has started a new pod beside the old one, stopping that prevents nothing, and it may be the
+        // only one that works. A marked pod waits for the old one to stop.
+        let has_new_pod = self.new.map(|new| &self.sets[new]).is_some_and(|set| {
+            set.replicas > 0 && set.live.as_ref().is_none_or(|live| !has_marked_pod(view, live.object()))
+        });
         let claims = if has_new_pod { Vec::new() } else { stop_first_claims(view, deployment) };
 
         let must_stop = |index: &usize| {
@@ -106,4 +113,8 @@ fn has_exclusive_volume(view: &View, set: &Object) -> bool {
 
 fn has_living_pod(view: &View, set: &Object) -> bool {
     view.dependents(&set.meta.uid).any(|object| object.key.resource == PODS && !pods::has_ended(object))
+}
+
+fn has_marked_pod(view: &View, set: &Object) -> bool {
+    view.dependents(&set.meta.uid).any(|object| object.meta.annotations.contains_key(WRITER_ANNOTATION))
 }
