@@ -29,7 +29,8 @@ pub struct ApplyOptions {
     /// container has changed
     #[arg(long, alias = "force-conflicts")]
     pub force: bool,
-    /// Delete objects that belong to the apply set but are no longer in the manifests
+    /// Delete objects that belong to the apply set but are no longer in the manifests. Services that have left a
+    /// Compose file since the live release are deleted without this flag
     #[arg(long)]
     prune: bool,
     /// Name of the apply set, the group of objects that are applied and pruned together [default: derived from the path
@@ -45,6 +46,7 @@ impl ApplyOptions {
             namespace: namespace.to_owned(),
             force: *force,
             prunes: *prune,
+            prunes_services: true,
             set: set.clone(),
             ..Default::default()
         }
@@ -61,10 +63,14 @@ impl ApplyOptions {
     }
 }
 
-/// Prints a plan's warnings, and the names of the variables that it changes.
+/// Prints a plan's new warnings, and the names of the variables that it changes.
 pub fn warn(plan: &DeployPlan) {
     plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
-    plan.warnings.iter().chain(&plan.variables.warnings).for_each(|warning| eprintln!("warning: {warning}"));
+    for warning in plan.warnings.iter().chain(&plan.variables.warnings) {
+        if !plan.repeated_warnings.contains(warning) {
+            eprintln!("warning: {warning}");
+        }
+    }
     copepod_compose::bind_notes(&plan.steps.binds).iter().for_each(|note| eprintln!("note: {}", plain(note)));
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));

@@ -30,7 +30,7 @@ pub use convert::service_variables::{
 };
 pub use load::{
     budget::check_variable_size,
-    is_compose, is_named_after_directory, listed_files, project_name,
+    is_compose, is_named_after_directory, listed_files, listed_profiles, project_name,
     variables::{env_file_entries, read_env_file},
 };
 pub use windows_paths::with_slashes;
@@ -151,6 +151,8 @@ pub struct ComposeProject<'a> {
     pub builds: bool,
     /// The apply set, if it is pruned. Services that have left the files are then obsolete.
     pub pruned_set: Option<&'a str>,
+    /// The services that are obsolete even without that, if they have left the files. Their names are as in labels.
+    pub prunable_services: BTreeSet<String>,
     /// What the namespace has of `LIVE_KINDS`, each with its `kind`. Volumes that exist stay as they are.
     /// It also has the running pods of services that do not have a stable host name yet.
     pub live: &'a [Value],
@@ -205,6 +207,8 @@ pub struct ComposeSteps {
     pub unknown_images: BTreeSet<String>,
     /// Live objects that services of the project once became, and no longer do.
     pub obsolete: Vec<Value>,
+    /// The other live objects that the files do not stand for, except PVCs. Orphans and inactive profiles use them.
+    pub idle: Vec<Value>,
     /// Live workloads of services that are no longer in the files.
     pub orphans: Vec<Value>,
     /// Why the project must not be applied beside its orphans.
@@ -336,6 +340,13 @@ pub struct ComposeMessage {
     file: String,
     line: usize,
     text: String,
+}
+
+impl ComposeMessage {
+    /// Returns the message without its position, which changes with other lines and between checkouts.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
 }
 
 impl fmt::Display for ComposeMessage {

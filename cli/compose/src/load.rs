@@ -69,6 +69,28 @@ pub fn listed_files(
     listed.split(&separator).filter(|name| !name.is_empty()).map(|name| directory.join(name)).collect()
 }
 
+/// Returns the profiles of the command line, or else those of `COMPOSE_PROFILES`, or `None` if neither states any.
+pub fn listed_profiles(project: &ComposeProject, host: &dyn ComposeHost) -> Option<Vec<String>> {
+    let mut loader = Loader::new(host, &project.directory);
+    // A file that cannot be read is reported when the project is.
+    let variables = loader.variables(&YamlNode::default(), &project.directory, &project.env_files).unwrap_or_default();
+    profiles(project, &variables, host)
+}
+
+fn profiles(
+    project: &ComposeProject,
+    variables: &BTreeMap<String, String>,
+    host: &dyn ComposeHost,
+) -> Option<Vec<String>> {
+    let mut profiles = project.profiles.to_vec();
+    if profiles.is_empty() {
+        let listed = file_of(project, "", variables).variable("COMPOSE_PROFILES", host)?;
+        profiles = listed.split(',').map(|it| it.trim().to_owned()).collect();
+    }
+    profiles.retain(|profile| !profile.is_empty());
+    Some(profiles)
+}
+
 /// `None` if the files have a mistake that keeps it from being known.
 pub fn project_name(project: &ComposeProject, host: &dyn ComposeHost) -> Option<String> {
     let mut loader = Loader::new(host, &project.directory);
@@ -98,13 +120,7 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
     let first = project.files.first().map_or("", |(name, _)| name);
     let mut root = YamlNode { file: file_of(project, first, &BTreeMap::new()), line: 1, ..YamlNode::default() };
     let mut variables = loader.variables(&root, &project.directory, &project.env_files)?;
-    let profiles = match project.profiles {
-        [] => {
-            let listed = file_of(project, first, &variables).variable("COMPOSE_PROFILES", host).unwrap_or_default();
-            listed.split(',').map(|it| it.trim().to_owned()).collect()
-        }
-        named => named.to_vec(),
-    };
+    let profiles = profiles(project, &variables, host).unwrap_or_default();
     // The name is a variable for all other values, so it is found first.
     let name = loader.name(project, &variables)?;
     if name.is_empty() {

@@ -1,6 +1,7 @@
 //! One Compose project on its way to objects: its files, the machine that they may read, and what the cluster knows.
 
 mod host;
+pub mod inputs;
 pub mod recording;
 pub mod stored;
 pub mod variables;
@@ -18,6 +19,7 @@ use serde_json::Value;
 
 use self::{
     host::{HostPurpose, ProjectHost},
+    inputs::{FileChoice, InputReport},
     recording::ProjectRecording,
     stored::StoredProject,
     variables::{
@@ -38,8 +40,12 @@ pub struct ProjectInput {
     is_downloaded: bool,
     /// Whether its name is only that of its own folder.
     pub(crate) has_default_name: bool,
-    /// The Compose files after the first that were found in a directory, and that no `-f` specifies.
-    pub implicit_overrides: Vec<String>,
+    pub file_choice: FileChoice,
+    /// The Compose files that were found in a directory, and that no `-f` specifies.
+    pub found_files: Vec<String>,
+    pub(crate) inputs: InputReport,
+    /// The services that the live release has, and that are deleted if they have left the files.
+    prunable_services: BTreeSet<String>,
     /// This is `None` for an apply.
     edited: Option<EditedVariables>,
     pub stored: StoredProject,
@@ -131,6 +137,11 @@ impl ProjectInput {
         copepod_compose::project_label(&self.recording.name)
     }
 
+    /// Returns whether the source of a release is converted again.
+    pub(crate) fn is_replay(&self) -> bool {
+        self.edited.is_some()
+    }
+
     pub fn has_name(&self) -> bool {
         !self.recording.name.is_empty()
     }
@@ -146,6 +157,29 @@ impl ProjectInput {
             self.stored = StoredProject::read(namespace, &self.label(), facts)?;
         }
         Ok(())
+    }
+
+    /// Lets the conversion delete the services that the files of the live release have, and these do not. Files from
+    /// another directory that have none of those services may be of another application with the same name.
+    pub(crate) fn prune_removed_services(&mut self) {
+        let Some(source) = &self.stored.recording else { return };
+        if source.directory == self.recording.directory || self.shares_services(&self.stored) {
+            let released = ProjectInput::of_recording(source.clone(), StoredProject::default());
+            self.prunable_services = released.services(&self.stored).into_keys().collect();
+        }
+    }
+
+    /// Assigns the env files that were stored before any Compose file was known.
+    pub(crate) fn assign_stored_files(&mut self) -> Result<(), ProjectError> {
+        let stored = &self.stored.variables;
+        if self.is_replay() || stored.is_empty() || self.stored.live().is_some() && stored.files.origins.is_empty() {
+            return Ok(());
+        }
+
+        let described = self.services(&self.stored).into_iter().collect();
+        let running = &VariablesByService::new();
+        EditedProject { stored: &mut self.stored.variables, recording: &mut self.recording, running, described }
+            .assign_files()
     }
 
     pub(crate) fn shares_services(&self, other: &StoredProject) -> bool {
@@ -172,6 +206,7 @@ impl ProjectInput {
         let mut project =
             ComposeProject { builds, is_portable, pruned_set, live, image_volumes, salt, ..self.recording.described() };
         project.keeps_docker_grace_period = self.stored.keeps_docker_grace_period;
+        project.prunable_services = self.prunable_services.clone();
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {
             _ if is_lenient => HostPurpose::Names,
@@ -184,7 +219,7 @@ impl ProjectInput {
         // The judgement comes first, because a lost value can also make the conversion fail, and explains why.
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
         let next = service_variables(&project, &host);
-        let warnings = host.warnings();
+        let warnings = [self.inputs.notices.clone(), host.warnings()].concat();
         let report = match next {
             Ok(next) if !is_lenient => self.report(&running, &next, machine, &host.into_recording()),
             // The conversion reports this error with all the others.
@@ -235,7 +270,6 @@ impl ProjectInput {
 
         let mut report = VariableReport::of_apply(judgement, &self.stored, read)?;
         if !self.stored.variables.is_empty() {
-            local_inputs::check_overrides(&self.implicit_overrides, &self.stored, machine)?;
             report.local_inputs.extend(local_inputs::shell_note(read, &self.stored, running, next));
         }
         Ok(report)
@@ -258,7 +292,7 @@ pub(crate) fn released_services(stored: &StoredProject, builds: bool) -> Variabl
     service_variables(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()
 }
 
-/// Adds the warnings about ignored values to the last error, because they may be its cause.
+/// Adds the remembered inputs and the warnings about ignored values to the last error, because they may be its cause.
 fn with_notes(mut errors: Vec<ProjectError>, warnings: &[String]) -> Vec<ProjectError> {
     if let Some(last) = errors.last_mut() {
         last.message.extend(warnings.iter().map(|warning| format!("\nnote: {warning}")));

@@ -6,6 +6,7 @@ mod inline_values;
 pub mod rollback;
 mod salts;
 pub mod variables;
+mod warnings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,10 @@ use copepod_compose::{ComposeBuild, ComposeSteps, RemovedFiles};
 use serde_json::{Value, json};
 
 pub use self::conversion::{ComposeConversion, convert_offline};
-use self::conversion::{ComposeConverter, built_in_kind};
+use self::{
+    conversion::{ComposeConverter, built_in_kind},
+    warnings::ProjectWarnings,
+};
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
@@ -50,6 +54,8 @@ pub struct DeployIntent {
     pub namespace: String,
     pub force: bool,
     pub prunes: bool,
+    /// Whether the services that have left a Compose file since the live release are deleted, even without `prunes`.
+    pub prunes_services: bool,
     /// The value of `--set`.
     pub set: Option<String>,
     /// Whether the images of Compose projects are built.
@@ -74,6 +80,8 @@ pub struct DeployPlan {
     pub steps: ComposeSteps,
     pub notices: Vec<String>,
     pub warnings: Vec<String>,
+    /// The warnings, including those of `variables`, that the live release already had.
+    pub repeated_warnings: BTreeSet<String>,
     /// The hazards that a server cannot see.
     pub hazards: Vec<Hazard>,
     pub variables: VariableReport,
@@ -265,14 +273,12 @@ fn plan_compose(
     let (conversion, images) = converter.convert_with_images(order.as_ref(), &plan.manifests, facts)?;
     let ComposeConversion { objects, warnings, mut steps, variables, mut recordings } = conversion;
     let ComposeConverter { projects, live, hidden, notices, .. } = converter;
-    if let Some(order) = &mut order {
-        order.source = json!(recordings.pop());
-    }
 
     plan.notices = notices;
     plan.without_values = inline_values::objects_without(&live);
     plan.is_portable = projects.iter().any(|project| !project.stored.is_on_copepod);
-    plan.warnings = [warnings, of_images.unwrap_or_default()].concat();
+    let mut warnings = ProjectWarnings::of_files(&warnings);
+    plan.warnings = of_images.unwrap_or_default();
     // Without all workloads, nobody knows what the others still use.
     if hidden.iter().any(|plural| ["deployments", "daemonsets", "jobs", "cronjobs"].contains(plural)) {
         steps.obsolete.clear();
@@ -281,7 +287,7 @@ fn plan_compose(
         let kinds = hidden.join(", ");
         plan.warnings.push(format!("you may not list {kinds}, so objects that left the Compose file may stay"));
     }
-    plan.warnings.extend(steps.orphans.iter().map(|orphan| deletion_advice(orphan, IS_ORPHAN)));
+    warnings.extend(steps.orphans.iter().map(|orphan| deletion_advice(orphan, IS_ORPHAN)));
 
     plan.manifests.extend(conversion::manifests(objects, &intent.namespace)?);
     manifest::sort(&mut plan.manifests);
@@ -294,7 +300,7 @@ fn plan_compose(
         !plan.manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
     });
     if !intent.is_for_names_only && !hidden.contains(&"persistentvolumeclaims") {
-        plan.warnings.extend(external_volumes::warnings(&plan.manifests, &live));
+        warnings.extend(external_volumes::warnings(&plan.manifests, &live));
     }
 
     for seed in &mut steps.seeds {
@@ -302,6 +308,25 @@ fn plan_compose(
     }
 
     plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
+    plan.hazards.extend(projects.iter().flat_map(|project| project.inputs.hazards.iter().cloned()));
+    if let Some(prune) = &mut plan.request.prune {
+        prune.keep = steps.idle.iter().filter_map(deletion).map(|kept| kept.place).collect();
+    }
+
+    plan.warnings.splice(0..0, warnings.lines());
+    warnings.extend(variables.unused_warning());
+    if let (Some(order), Some(mut source), [project]) = (&mut order, recordings.pop(), &projects[..]) {
+        if let Some(released) = &project.stored.recording {
+            plan.repeated_warnings = warnings.repeated(&released.warnings);
+        }
+
+        // A change of variables and a rollback print no warnings about the files, so they keep those of their source.
+        if !project.is_replay() {
+            source.warnings = warnings.counts();
+        }
+        order.source = json!(source);
+    }
+
     plan.steps = steps;
     plan.variables = variables;
     plan.images = images;

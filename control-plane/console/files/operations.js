@@ -10,7 +10,7 @@ import { h } from "./dom.js";
 const STOPPED = "copepod.io/stopped";
 
 // `copepod console` converts Compose files itself, and a server starts a client for that.
-const projectsEndpoint = (namespace) => (location.protocol === "http:" ? "/console/projects" : `/copepod/v1/project-changes?${new URLSearchParams({ namespace })}`);
+export const projectsEndpoint = (namespace) => (location.protocol === "http:" ? "/console/projects" : `/copepod/v1/project-changes?${new URLSearchParams({ namespace })}`);
 
 const placeOf = ({ group = "", plural, namespace, name }) => ({ group, version: "v1", plural, namespace, name });
 const isScalable = ({ kind }) => kind === "Deployment" || kind === "StatefulSet";

@@ -253,9 +253,12 @@ fn may_finish(view: &View, migrating: &Release, now: Timestamp) -> bool {
     writes::authorize(view, &mut writer.steps(next_step..=spec.last_step()), now).is_ok()
 }
 
-/// Returns whether the Compose text differs. Paths and line endings are ignored, because they differ between checkouts.
+/// Returns whether the Compose text or the choice of inputs differs. Paths and line endings are ignored, because they
+/// differ between checkouts. A client of 0.5.0 does not count the changes of inputs.
 fn is_new_source(stored: &Value, sent: &Value) -> bool {
-    !sent.is_null() && (stored.is_null() || source_lines(stored) != source_lines(sent))
+    let [before, now] = [stored, sent].map(|source| json::find_number(source, "inputs.revision"));
+    let has_new_inputs = now.is_some_and(|now| now != before.unwrap_or(0));
+    !sent.is_null() && (stored.is_null() || has_new_inputs || source_lines(stored) != source_lines(sent))
 }
 
 /// Returns the lines of the Compose files, and of the files that they include.

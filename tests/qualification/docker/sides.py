@@ -96,7 +96,8 @@ class CopepodProject(Project):
             options.append("--pull")
         if prune:
             options.append("--prune")
-        self.cli("apply", "-f", ".", *flags, *options)
+        directory = [] if "-f" in flags else ["-f", "."]
+        self.cli("apply", *directory, *flags, *options)
 
     def force_up(self) -> None:
         self.up("--force", f"--accept=loses-writes:{self.name}/app/data")

@@ -92,6 +92,18 @@ const WORKLOAD_CASES: &[HazardCase] = &[
         is_repeatable: false,
     },
     HazardCase {
+        namespace: "dropped",
+        prepare: |scene| {
+            scene.write(DATABASE);
+            fs::write(scene.directory.join("more.yaml"), "services: {db: {}}").expect("written");
+            scene.ok("apply -f file.yaml -f more.yaml");
+        },
+        command: "apply -f file.yaml",
+        ids: &["drops-input:dropped/shop/more.yaml"],
+        guarded: "releases",
+        is_repeatable: true,
+    },
+    HazardCase {
         namespace: "undone",
         prepare: |scene| {
             scene.deploy(SETTINGS);

@@ -1,17 +1,19 @@
-//! Changes a Compose project without its directory: its variables, or its file as a text.
+//! Changes a Compose project without its directory: its variables, its file as a text, or its release.
 
 use std::collections::BTreeMap;
 
 use copepod_api::{
     Status, StatusResult,
     hazards::Acceptance,
-    transactions::{ApplyResponse, ObjectPlace},
+    transactions::{ApplyRequest, ApplyResponse, ObjectPlace},
 };
 use copepod_project::{
+    ProjectError,
     compose::variables::edit::VariableEdit,
     identity::{ProjectClues, ProjectUse, identify},
     plan::{
         DeployPlan,
+        rollback::plan_rollback,
         variables::{plan_pasted, plan_variables},
     },
 };
@@ -20,15 +22,18 @@ use serde_json::{Value, json};
 
 use super::gather;
 use crate::{
-    connection::Client,
+    connection::{Client, transactions::encode},
     consent::{Consent, ConsentMode},
-    deploy::{secret_fields, send::Transactions},
+    deploy::{
+        secret_fields,
+        send::{Transactions, forecast, refused_release},
+    },
     error::{CliError, CliResult},
     manifests,
     output::plain,
 };
 
-/// A change that the console asks for: variables, or a pasted Compose file.
+/// A change that the console asks for: variables, a pasted Compose file, or a rollback.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ProjectChange {
@@ -38,6 +43,7 @@ pub struct ProjectChange {
     compose: Option<String>,
     /// A null value removes the variable.
     variables: Option<BTreeMap<String, Option<String>>>,
+    rollback_to: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -79,18 +85,20 @@ impl ProjectChange {
 
     /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
     async fn carry_out(self, client: &Client) -> CliResult<Value> {
-        let ProjectChange { namespace, project, dry_run, compose, variables } = self;
+        let ProjectChange { namespace, project, dry_run, compose, variables, rollback_to } = self;
         let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
-        let outcome = match (compose, variables) {
-            (Some(text), None) => {
+        let outcome = match (compose, variables, rollback_to) {
+            (Some(text), None, None) => {
                 let plan = gather::decide(client, |facts| plan_pasted(&namespace, &project, &text, facts)).await?;
+                client.obtain_consent(plan.hazards.clone()).await?;
                 submit(client, plan, mode).await?
             }
-            (None, Some(variables)) => {
+            (None, Some(variables), None) => {
                 let edit = VariableEdit { variables, ..VariableEdit::default() };
                 change_variables(client, &namespace, &project, &edit, mode).await?
             }
-            _ => return Err(CliError::new("expected either compose or variables")),
+            (None, None, Some(number)) => roll_back(client, &namespace, &project, number, mode).await?,
+            _ => return Err(CliError::new("expected one of compose, variables and rollbackTo")),
         };
         Ok(json!(outcome))
     }
@@ -115,6 +123,35 @@ pub async fn change_variables(
         plan_variables(namespace, project, edit, own, facts)
     });
     submit(client, plan.await?, mode).await
+}
+
+async fn roll_back(
+    client: &Client,
+    namespace: &str,
+    project: &str,
+    number: u64,
+    mode: ChangeMode,
+) -> CliResult<ChangeOutcome> {
+    let plan = gather::decide(client, |facts| {
+        let history = facts.history(namespace, project)?.unwrap_or_default();
+        let missing = || ProjectError::new(format!("{project} has no release {number}"));
+        plan_rollback(history.get(number).ok_or_else(missing)?, false, facts)
+    });
+    let plan = plan.await?;
+    client.obtain_consent(plan.hazards.clone()).await?;
+
+    let variables = plan.variable_lines();
+    let request = ApplyRequest { dry_run: mode == ChangeMode::DryRun, ..plan.request };
+    let response = client.transact(&request).await?.map_err(|status| refused_release(&status))?;
+
+    let warnings = response.release.iter().flat_map(|release| release.warnings.clone()).collect();
+    let mut downtime = Vec::new();
+    if mode == ChangeMode::DryRun
+        && let Ok(forecast) = forecast::ask(client, encode(&ApplyRequest { dry_run: false, ..request })?).await?
+    {
+        downtime = forecast.downtime;
+    }
+    Ok(ChangeOutcome { response, warnings, variables, unreached: Vec::new(), downtime })
 }
 
 async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResult<ChangeOutcome> {

@@ -293,7 +293,7 @@ impl<'a> Transactions<'a> {
 
         request.prune.take_if(|_| !is_whole && !part.is_empty());
         if let Some(prune) = &mut request.prune {
-            prune.keep = self.manifests[..part.start].iter().map(ObjectManifest::place).collect();
+            prune.keep.extend(self.manifests[..part.start].iter().map(ObjectManifest::place));
         }
 
         if part.is_empty() || part.end < self.manifests.len() {

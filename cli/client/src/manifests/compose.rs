@@ -13,11 +13,16 @@ use std::{
 use clap::Args;
 use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{
-    ComposeHost, ComposeProject, EnvFileUse, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, with_slashes,
+    ComposeHost, ComposeProject, EnvFileUse, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, env_file_key, with_slashes,
 };
 use copepod_project::{
-    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
+    compose::{
+        ComposeOrigin, ProjectInput,
+        inputs::{FileChoice, MAIN_FILES, OVERRIDE_FILES},
+        recording::{InputNames, ProjectRecording, STREAM},
+    },
     manifest::ManifestText,
+    paths::is_pipe,
 };
 
 use super::{
@@ -30,9 +35,6 @@ use crate::{
     os::{self, checkout::Checkout, limited_input},
 };
 
-/// The names that Compose looks for in a directory, in its order.
-const MAIN_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-
 thread_local! {
     /// A conversion asks many times what Git tracks, and each index is read once.
     static CHECKOUT: Checkout = Checkout::default();
@@ -43,10 +45,10 @@ thread_local! {
 
 #[derive(Args, Default)]
 pub struct ComposeOptions {
-    /// Enable the Compose services with this profile; can be repeated
+    /// Enable the Compose services with this profile; can be repeated [default: those of the live release]
     #[arg(long = "profile", value_name = "PROFILE", help_heading = "Compose files")]
     pub(super) profiles: Vec<String>,
-    /// Read Compose variables from this file instead of .env; can be repeated
+    /// Read Compose variables from this file instead of .env; can be repeated [default: those of the live release]
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
     pub(super) env_files: Vec<PathBuf>,
     /// Compose project name [default: COMPOSE_PROJECT_NAME, the file's `name`, or its directory name]
@@ -56,14 +58,14 @@ pub struct ComposeOptions {
 
 /// The Compose file of a directory and its override; nothing if it has none.
 fn files_of(directory: &Path) -> Vec<PathBuf> {
-    let first = |names: [String; 4]| names.iter().map(|name| directory.join(name)).find(|path| path.is_file());
+    let first = |names: [&str; 4]| names.iter().map(|name| directory.join(name)).find(|path| path.is_file());
     let is_compose = |path: &PathBuf| match (Machine { only: None }).text(path) {
         // What cannot be parsed is reported when it is read.
         Ok(Some(text)) => copepod_compose::is_compose(&text) || text.lines().any(|line| line.starts_with("services:")),
         _ => false,
     };
-    let Some(main) = first(MAIN_FILES.map(str::to_owned)).filter(is_compose) else { return Vec::new() };
-    [main].into_iter().chain(first(MAIN_FILES.map(|name| name.replace(".y", ".override.y")))).collect()
+    let Some(main) = first(MAIN_FILES).filter(is_compose) else { return Vec::new() };
+    [main].into_iter().chain(first(OVERRIDE_FILES)).collect()
 }
 
 /// Returns the Compose project of a directory, if it has one whose name can be read.
@@ -100,9 +102,11 @@ impl ComposeOptions {
     pub(super) fn project_of(&self, texts: &[ManifestText]) -> CliResult<ProjectInput> {
         let first = Path::new(&texts[0].name);
         let directory = first.parent().filter(|_| first.is_file()).unwrap_or(Path::new(""));
+        let directory = os::canonical(&Path::new(".").join(directory)).context(directory.display())?;
         let recording = ProjectRecording {
             name: self.project_name.clone().unwrap_or_default(),
-            directory: with_slashes(&os::canonical(&Path::new(".").join(directory)).context(directory.display())?),
+            directory: with_slashes(&directory),
+            inputs: Some(self.input_names(&directory, texts)),
             files: texts.iter().map(|text| (text.name.clone(), text.text.clone())).collect(),
             profiles: self.profiles.clone(),
             env_file_flags: self.env_files.iter().map(|path| with_slashes(path)).collect(),
@@ -118,6 +122,40 @@ impl ComposeOptions {
         };
         let only = (origin == ComposeOrigin::Download).then(|| recording.described().env_files);
         Ok(ProjectInput::of_files(recording, Rc::new(Machine { only }), origin))
+    }
+
+    /// Returns the names that the files have in every checkout. `directory` is that of the project.
+    fn input_names(&self, directory: &Path, texts: &[ManifestText]) -> InputNames {
+        let name_of = |path: &Path| {
+            // A symlink keeps its own name, because it may lead elsewhere on another machine.
+            let parent = path.parent().and_then(|parent| os::canonical(&Path::new(".").join(parent)).ok());
+            match parent.zip(path.file_name()) {
+                Some((parent, name)) if !is_pipe(&with_slashes(path)) => env_file_key(directory, &parent.join(name)),
+                _ => STREAM.to_owned(),
+            }
+        };
+
+        let top = directory.ancestors().find(|above| above.join(".git").exists());
+        InputNames {
+            files: texts.iter().map(|text| name_of(Path::new(&text.name))).collect(),
+            env_files: self.env_files.iter().map(|path| name_of(path)).collect(),
+            place: top.and_then(|top| directory.strip_prefix(top).ok()).map(with_slashes),
+            ..InputNames::default()
+        }
+    }
+
+    /// Returns where `COMPOSE_FILE` is set, if it lists this file for a directory.
+    pub(super) fn list_source(&self, directory: &Path, first: &ManifestText) -> Option<FileChoice> {
+        let machine = Machine { only: None };
+        let listed = copepod_compose::listed_files(directory, &self.env_files, true, &machine);
+        if !listed.iter().any(|path| path == Path::new(&first.name)) {
+            return None;
+        }
+
+        if machine.variable("COMPOSE_FILE").is_some() || !self.env_files.is_empty() {
+            return Some(FileChoice::Specified);
+        }
+        Some(FileChoice::DotEnv { is_tracked: machine.is_shared_file(&directory.join(".env")) })
     }
 
     /// Fails if Git's index cannot tell which of a project's files are tracked.

@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use copepod_api::decode_text;
 use copepod_project::{
-    compose::ProjectInput,
+    compose::{ProjectInput, inputs::FileChoice},
     manifest::{ManifestText, short},
     paths::{SourcePath, SourcePaths, is_manifest},
 };
@@ -108,11 +108,18 @@ impl ManifestSources {
     /// Returns the project of these Compose files, which `read` has returned.
     pub(super) fn project_of(&self, texts: &[ManifestText]) -> CliResult<ProjectInput> {
         let specified: Vec<&str> = self.files.iter().flat_map(|file| parts(file)).collect();
-        let overrides = texts.iter().skip(1).map(|text| text.name.clone());
+        let names = texts.iter().map(|text| text.name.clone());
+        let found: Vec<String> = names.filter(|name| !specified.contains(&name.as_str())).collect();
+        let mut directories = specified.iter().map(Path::new).filter(|path| path.is_dir());
 
         self.compose.check_git(texts)?;
         let mut project = self.compose.project_of(texts)?;
-        project.implicit_overrides = overrides.filter(|name| !specified.contains(&name.as_str())).collect();
+        match directories.find_map(|directory| self.compose.list_source(directory, &texts[0])) {
+            Some(FileChoice::Specified) => return Ok(project),
+            source if found.len() == texts.len() => project.file_choice = source.unwrap_or(FileChoice::Directory),
+            _ => (),
+        }
+        project.found_files = found;
         Ok(project)
     }
 

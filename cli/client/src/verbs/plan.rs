@@ -76,7 +76,8 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     if plan.pull {
         intent.refresh = TagRefresh::All;
     }
-    let planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
+    let mut planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
+    planned.repeated_warnings.clear();
     deploy::warn(&planned);
     deploy::print_local_inputs(&planned.variables);
     client.obtain_consent(planned.hazards.clone()).await?;

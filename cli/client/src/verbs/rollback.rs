@@ -6,14 +6,13 @@ use clap::Args;
 use copepod_api::{
     hazards::{Hazard, HazardKind},
     json::set_field,
-    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase, VARIABLES_PREFIX},
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleasePhase},
     transactions::{ApplyRequest, ApplyResponse, ApplyResult},
 };
 use copepod_project::{
-    compose::stored::unreleased_variables,
     identity::ProjectUse,
     manifest::ObjectManifest,
-    plan::rollback::{keeping_variables, reverted_variables, unreverted_files},
+    plan::rollback::{default_target, plan_rollback, unreverted_files},
 };
 use serde_json::json;
 
@@ -46,7 +45,7 @@ pub struct RollbackArgs {
     /// Release to roll back to [default: the last successful release before the latest apply or manual edit]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
-    /// Restore the files and images of a Compose project, but keep its current variables
+    /// Restore earlier code even if the last change was of variables, and fail if they cannot be kept
     #[arg(long)]
     keep_variables: bool,
     /// Has no effect
@@ -89,14 +88,15 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
 
     client.consent().preview_if(args.dry_run);
     let preview = client.previewing();
-    let trial = request(client, target, args.keep_variables).await?;
-    let trial = ApplyRequest { dry_run: true, ..trial };
+    let decide = async || gather::decide(client, |facts| plan_rollback(target, args.keep_variables, facts)).await;
+    let plan = decide().await?;
+    let trial = ApplyRequest { dry_run: true, ..plan.request.clone() };
     let mut answer = send(&preview, &trial).await?;
     let mut hazards = preview.consent().unaccepted();
 
     let mut pending = None;
     if args.output.is_none() {
-        print_plan(client, &history, target, args.keep_variables, &answer.results, &hazards).await;
+        print_plan(client, &history, target, !plan.kept.is_empty(), &answer.results, &hazards).await;
 
         // The rollback itself does not wait for the forecast.
         pending = PendingForecast::start(client, &json!(trial)).await;
@@ -105,10 +105,8 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
         }
     }
 
-    if !args.keep_variables {
-        warn_of_reverted_variables(client, target).await;
-        hazards.extend(lost_variables(client, &history, &answer.results).await?);
-    }
+    plan.variable_lines().iter().for_each(|line| eprintln!("{}", plain(line)));
+    hazards.extend(plan.hazards);
     warn_of_unreverted_files(client, target).await;
     print_warnings(&answer.results, &[]);
     for warning in answer.release.iter().flat_map(|release| &release.warnings) {
@@ -119,7 +117,11 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     let mut follower = None;
     if !args.dry_run {
         // Each attempt is planned again, because another release may have changed the variables.
-        let attempt = async || send(client, &request(client, target, args.keep_variables).await?).await;
+        let attempt = async || {
+            let plan = decide().await?;
+            client.obtain_consent(plan.hazards).await?;
+            send(client, &plan.request).await
+        };
         let started = turns::retrying(client, namespace, args.timeout, attempt).await?;
         answer.release = started.release;
         follower = ReleaseFollower::of(client, namespace, &answer);
@@ -156,9 +158,8 @@ fn target(history: &ReleaseHistory, wanted: Option<u64>, keeps_variables: bool) 
             .ok_or_else(|| CliError::new(format!("{project} has no release {number}")).hint(choose));
     }
 
-    let target = if keeps_variables { history.code_rollback_target() } else { history.rollback_target() };
-    target.ok_or_else(|| match history.live() {
-        Some(_) if keeps_variables => {
+    default_target(history, keeps_variables).ok_or_else(|| match history.live() {
+        Some(_) if history.rollback_target().is_some() => {
             CliError::new(format!("no earlier release of {project} with other code has succeeded")).hint(choose)
         }
         Some(live) => {
@@ -167,20 +168,6 @@ fn target(history: &ReleaseHistory, wanted: Option<u64>, keeps_variables: bool) 
         None => CliError::new(format!("no release of {project} has run yet"))
             .hint("apply a fix, or use `copepod delete -f`"),
     })
-}
-
-async fn request(client: &Client, target: &Release, keeps_variables: bool) -> CliResult<ApplyRequest<ObjectManifest>> {
-    if keeps_variables {
-        return Ok(gather::decide(client, |facts| keeping_variables(target, facts)).await?.whole_request());
-    }
-
-    let order = ReleaseOrder {
-        namespace: target.metadata.namespace.clone(),
-        project: target.spec.project.clone(),
-        rollback_to: Some(target.spec.number),
-        ..ReleaseOrder::default()
-    };
-    Ok(ApplyRequest { release: Some(order), ..ApplyRequest::default() })
 }
 
 async fn send(client: &Client, request: &ApplyRequest<ObjectManifest>) -> CliResult<ApplyResponse> {
@@ -201,19 +188,6 @@ fn check_no_unfinished_rollback(history: &ReleaseHistory, target: &Release) -> C
     )))
 }
 
-/// A rollback does not need to read the variables, so a failure to compare them does not stop it.
-async fn warn_of_reverted_variables(client: &Client, target: &Release) {
-    if let Ok(names) = gather::decide(client, |facts| reverted_variables(target, facts)).await
-        && !names.is_empty()
-    {
-        eprintln!(
-            "warning: this rollback changes both the code and the variables {}; to keep their current values, pass \
-             --keep-variables",
-            plain(&names.join(", "))
-        );
-    }
-}
-
 async fn warn_of_unreverted_files(client: &Client, target: &Release) {
     if let Ok(paths) = gather::decide(client, |facts| unreverted_files(target, facts)).await
         && !paths.is_empty()
@@ -223,18 +197,6 @@ async fn warn_of_unreverted_files(client: &Client, target: &Release) {
             "warning: this rollback cannot revert {paths}; for a complete revert, apply the earlier commit instead"
         );
     }
-}
-
-async fn lost_variables(client: &Client, history: &ReleaseHistory, results: &[ApplyResult]) -> CliResult<Vec<Hazard>> {
-    let changes_variables = |it: &ApplyResult| it.place.name.starts_with(VARIABLES_PREFIX) && it.is_change();
-    let Some(live) = history.live().filter(|_| results.iter().any(changes_variables)) else { return Ok(Vec::new()) };
-
-    let hazard = |name: &String| {
-        let subject = format!("{}/{}/{name}", live.metadata.namespace, live.spec.project);
-        Hazard::new(HazardKind::LosesVariable, subject, format!("lose the value of {name}, which no release has"))
-            .with_fix("to keep the current variables, add --keep-variables")
-    };
-    Ok(gather::decide(client, |facts| unreleased_variables(live, facts)).await?.iter().map(hazard).collect())
 }
 
 async fn print_plan(

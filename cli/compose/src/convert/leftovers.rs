@@ -1,7 +1,7 @@
 //! Finds what the cluster has of a project and the files no longer stand for.
 //!
-//! What a service became follows that service. A service that has left the files, or whose profile is not enabled, keeps
-//! all that it uses, as with Docker, until the project is pruned. PVCs always stay.
+//! What a service became follows that service. A service whose profile is not enabled keeps all that it uses. So does
+//! one that has left the files and is not pruned, which is an orphan. PVCs always stay.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,13 @@ fn service_of(object: &Value) -> String {
     object["metadata"]["labels"][SERVICE_LABEL].as_str().unwrap_or_default().to_owned()
 }
 
-/// Whether a workload was applied from here, as a file or as its directory. Another directory may have the same name.
+/// Whether a workload is prunable, or was applied from the pruned set, as a file or as its directory. Another directory
+/// may have the same name.
 fn is_pruned(project: &Project, workload: &Value) -> bool {
+    if project.options.prunable_services.contains(&service_of(workload)) {
+        return true;
+    }
+
     let is_within = |inner: &str, outer: &str| std::path::Path::new(inner).starts_with(outer);
     let own = workload["metadata"]["annotations"]["copepod.io/apply-set"].as_str();
     project.options.pruned_set.is_some_and(|set| own.is_none_or(|own| is_within(own, set) || is_within(set, own)))
@@ -78,10 +83,8 @@ pub(super) fn find(project: &mut Project) {
         idle.iter().any(|workload| *backend == service_of(workload))
     };
     let idle_sites: Vec<&Value> = project.options.live.iter().filter(|it| leads_to_idle(it)).collect();
-    let is_obsolete = |object: &&Value| {
-        let (kind, metadata, spec) =
-            (object["kind"].as_str().unwrap_or_default(), &object["metadata"], &object["spec"]);
-        let name = metadata["name"].as_str().unwrap_or_default();
+    let is_left_over = |object: &&Value| {
+        let (kind, name, metadata) = (text_at(object, "kind"), text_at(object, "metadata.name"), &object["metadata"]);
         let Some(place) = KINDS.iter().position(|(known, _)| *known == kind) else { return false };
         let is_ours = metadata["labels"][PROJECT_LABEL] == dns_label(&project.model.name)
             && list(&metadata["managedFields"])
@@ -89,23 +92,24 @@ pub(super) fn find(project: &mut Project) {
                 .any(|it| it["manager"] == "copepod" && it["operation"] == "Apply")
             && list(&metadata["ownerReferences"]).is_empty()
             && metadata["deletionTimestamp"].is_null();
-        if !is_ours || project.objects.contains_key(&(place, name.to_owned())) {
-            return false;
-        }
-        match kind {
-            "PersistentVolumeClaim" => false,
+        is_ours && kind != "PersistentVolumeClaim" && !project.objects.contains_key(&(place, name.to_owned()))
+    };
+    let is_obsolete = |object: &Value| {
+        let (name, spec) = (text_at(object, "metadata.name"), &object["spec"]);
+        match text_at(object, "kind") {
             "Secret" if idle_sites.iter().any(|ingress| site_labels::uses_secret(ingress, name)) => false,
             "ConfigMap" | "Secret" => !specs.iter().any(|spec| spec.contains(&format!("\"{name}\""))),
             "Service" => !selects_idle(&spec["selector"]),
             "NetworkPolicy" => !selects_idle(&spec["podSelector"]["matchLabels"]),
             "Ingress" => !leads_to_idle(object),
             // This includes the former Job of a service. The cluster would delete it too, but no undo would bring it back.
-            _ => !idle.contains(object),
+            _ => !idle.contains(&object),
         }
     };
-    let obsolete = project.options.live.iter().filter(is_obsolete).cloned().collect();
+    let (obsolete, kept) = project.options.live.iter().filter(is_left_over).cloned().partition(is_obsolete);
     project.steps.orphans =
         idle.iter().filter(|it| !written.contains(&service_of(it))).map(|it| (*it).clone()).collect();
     project.steps.obsolete = obsolete;
+    project.steps.idle = kept;
     project.steps.conflicts = conflicts(project, &project.steps.orphans);
 }

@@ -143,6 +143,11 @@ impl<'a> ProjectHost<'a> {
         env_file_key(Path::new(&self.recording.borrow().directory), path)
     }
 
+    fn is_recalled(&self, env_file: &Path) -> bool {
+        let recording = self.recording.borrow();
+        recording.has_recalled_env_files && recording.env_file_flags.iter().any(|flag| Path::new(flag) == env_file)
+    }
+
     fn released_text(&self, key: &str) -> Option<&str> {
         self.project.recording.as_ref()?.env_files.get(key).map(String::as_str)
     }
@@ -155,7 +160,10 @@ impl<'a> ProjectHost<'a> {
     /// place.
     fn may_add_names(&self, path: &Path) -> bool {
         let is_replaced = path.ends_with(DOT_ENV) || self.variables.files.values.contains_key(&self.stored_name(path));
-        let flags = &self.recording.borrow().env_file_flags;
+        let recording = self.recording.borrow();
+
+        // Whoever passed the flag before meant their own file.
+        let flags = if recording.has_recalled_env_files { &[] } else { &recording.env_file_flags[..] };
 
         !is_replaced
             || self.variables.is_empty()
@@ -274,6 +282,7 @@ impl ComposeHost for ProjectHost<'_> {
         let text = match (self.machine.env_file(path, usage)?, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
+            (None, _) if self.is_recalled(path) => String::new(),
             (None, _) if usage == EnvFileUse::Interpolation => return Ok(None),
             (None, HostPurpose::Names) => String::new(),
             (None, _) if self.released_text(&key).is_some() || !self.stored_variables(path).is_empty() => String::new(),

@@ -13,6 +13,9 @@ use copepod_compose::{
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
 
+/// The name of an input that came from a pipe or a URL.
+pub const STREAM: &str = "-";
+
 /// Paths are below `directory`, or absolute.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -27,6 +30,15 @@ pub struct ProjectRecording {
     pub profiles: Vec<String>,
     /// As `--env-file` named them.
     pub env_file_flags: Vec<String>,
+    /// Whether those come from an earlier release instead of the command line.
+    #[serde(skip)]
+    pub has_recalled_env_files: bool,
+    /// This is `None` if a client of 0.5.0 or earlier made the release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<InputNames>,
+    /// The warnings of the apply, without their positions, and how often it had each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub warnings: BTreeMap<String, usize>,
     /// The variables of the shell that it has used.
     pub environment: BTreeMap<String, String>,
     /// Without the variables that nothing has used, and those that the project's variables replace.
@@ -45,6 +57,22 @@ pub struct ProjectRecording {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tracked_files: BTreeMap<String, TrackedFiles>,
     pub trees: BTreeMap<String, Result<Vec<RecordedFile>, String>>,
+}
+
+/// The files of a command, by the names that they have in every checkout: their [`env_file_key`], or [`STREAM`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct InputNames {
+    /// One for each of `ProjectRecording::files`.
+    pub files: Vec<String>,
+    pub env_files: Vec<String>,
+    /// The path of the project's directory in its Git repository.
+    pub place: Option<String>,
+    /// Whether somebody has chosen to deploy without an override file.
+    pub skips_override: bool,
+    /// Counts the changes of the files and profiles. A server records a release for a new value, even if no object
+    /// changes.
+    pub revision: u64,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -99,6 +127,9 @@ impl ProjectRecording {
             files: self.files.clone(),
             profiles: self.profiles.clone(),
             env_file_flags: self.env_file_flags.clone(),
+            has_recalled_env_files: self.has_recalled_env_files,
+            inputs: self.inputs.clone(),
+            warnings: self.warnings.clone(),
             ..ProjectRecording::default()
         }
     }

@@ -96,11 +96,3 @@ pub fn read_variables(namespace: &str, project: &str, facts: &ProjectFacts) -> D
     }
     Ok(StoredVariables::from_objects(project, &secrets)?)
 }
-
-/// Returns the variables that wait for the next apply, because the live release has other values or none.
-pub fn unreleased_variables(live: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
-    let Some(content) = facts.content(live)? else { return Ok(Vec::new()) };
-    let released = StoredVariables::from_objects(&live.spec.project, &content.manifests)?;
-    let stored = read_variables(&live.metadata.namespace, &live.spec.project, facts)?;
-    Ok(stored.differing_from(&released).into_iter().collect())
-}

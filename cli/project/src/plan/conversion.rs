@@ -10,7 +10,7 @@ use copepod_api::{
     resource::PODS,
     template_pins,
 };
-use copepod_compose::{ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
+use copepod_compose::{ComposeMessage, ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
 use serde_json::{Value, json};
 
 use super::{DeployIntent, apply_set, clues, salts};
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Default)]
 pub struct ComposeConversion {
     pub objects: Vec<ComposeObject>,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<ComposeMessage>,
     pub steps: ComposeSteps,
     pub variables: VariableReport,
     /// What the conversion of each project has read.
@@ -80,6 +80,17 @@ impl ComposeConverter {
         let stored = together(converter.projects.iter_mut().map(|it| it.read_stored(&intent.namespace, facts)));
         converter.read_live(facts)?;
         stored?;
+
+        for project in converter.projects.iter_mut().filter(|project| project.has_name()) {
+            project.recall_inputs(intent.is_for_names_only, facts)?;
+            converter.notices.extend(project.inputs.notices.iter().cloned());
+            if !intent.is_for_names_only {
+                project.assign_stored_files()?;
+            }
+            if intent.prunes_services {
+                project.prune_removed_services();
+            }
+        }
         Ok(converter)
     }
 
@@ -180,7 +191,7 @@ impl ComposeConverter {
             }
 
             all.objects.extend(objects);
-            all.warnings.extend(warnings.iter().map(ToString::to_string));
+            all.warnings.extend(warnings);
             all.variables.extend(report);
             all.recordings.push(recording);
             all.steps.binds.extend(steps.binds);
@@ -189,6 +200,7 @@ impl ComposeConverter {
             all.steps.seeds.extend(steps.seeds);
             all.steps.unknown_images.extend(steps.unknown_images);
             all.steps.obsolete.extend(steps.obsolete);
+            all.steps.idle.extend(steps.idle);
             all.steps.orphans.extend(steps.orphans);
             all.steps.conflicts.extend(steps.conflicts);
             all.steps.removed_files.extend(steps.removed_files);

@@ -1,20 +1,25 @@
-//! Compares an earlier release with the current variables, and plans a rollback that keeps them.
+//! Plans a rollback, and decides what it does to the variables.
+//!
+//! A rollback of code keeps the current variables, because an earlier password may have been revoked. A rollback that
+//! changes no code can only be meant to revert variables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     compose::{pod_template, tracked_files::TRACKED_ANNOTATION_PREFIX},
+    hazards::{Hazard, HazardKind},
     json::map_at,
     pulled_images::{self, TagRefresh},
     pushed_images::complete_name,
-    releases::Release,
+    releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder},
+    transactions::ApplyRequest,
 };
 use copepod_compose::VariablesByService;
 use serde::Deserialize;
 
 use super::{DeployIntent, DeployPlan, plan};
 use crate::{
-    Decided, ProjectError,
+    Decided, ProjectError, Undecided,
     checkout::ProjectCheckout,
     compose::{
         ProjectInput,
@@ -24,13 +29,106 @@ use crate::{
         variables::{
             judgement::{RunningVariables, image_variables, judge},
             kept::{ReleaseSource, VariableMerge},
+            stored::StoredVariables,
             tracked::TrackedSources,
         },
     },
     error::reading,
     facts::ProjectFacts,
     images::pushes,
+    manifest::ObjectManifest,
 };
+
+#[derive(Default)]
+pub struct RollbackPlan {
+    pub request: ApplyRequest<ObjectManifest>,
+    /// The variables that keep their current values, although the target had others.
+    pub kept: BTreeSet<String>,
+    /// The variables that return to the state that they had in the target.
+    pub reverted: BTreeSet<String>,
+    pub hazards: Vec<Hazard>,
+}
+
+impl RollbackPlan {
+    /// Returns what happens to the variables, without their values.
+    pub fn variable_lines(&self) -> Vec<String> {
+        let parts = [("keep their current values", &self.kept), ("are reverted", &self.reverted)];
+        let parts = parts.into_iter().filter(|(_, names)| !names.is_empty());
+        parts
+            .map(|(what, names)| format!("variables that {what}: {}", Vec::from_iter(names.clone()).join(", ")))
+            .collect()
+    }
+}
+
+/// Returns the target of a rollback without a number. That reverts a change of variables only if no apply came after
+/// it, so that repeated rollbacks of code pass over such changes.
+pub fn default_target(history: &ReleaseHistory, must_keep: bool) -> Option<&Release> {
+    let previous = history.rollback_target()?;
+    if must_keep || has_apply_since(history, previous) { history.code_rollback_target() } else { Some(previous) }
+}
+
+/// Plans a rollback to `target`. With `must_keep`, it keeps the variables even if the code is the same, or else fails.
+pub fn plan_rollback(target: &Release, must_keep: bool, facts: &ProjectFacts) -> Decided<RollbackPlan> {
+    let order = ReleaseOrder {
+        namespace: target.metadata.namespace.clone(),
+        project: target.spec.project.clone(),
+        rollback_to: Some(target.spec.number),
+        ..ReleaseOrder::default()
+    };
+    let request = ApplyRequest { release: Some(order), ..ApplyRequest::default() };
+    let mut plan = RollbackPlan { request, ..RollbackPlan::default() };
+
+    let current = match StoredProject::read(&target.metadata.namespace, &target.spec.project, facts) {
+        // The server refuses such a user a rollback that changes the variables.
+        Err(error) if error.is_forbidden() && !must_keep => return Ok(plan),
+        current => current?,
+    };
+    let (Some(history), Some(live)) = (&current.history, current.live()) else { return Ok(plan) };
+    let mut restored = StoredVariables::default();
+    if let Some(content) = facts.content(target)? {
+        restored = StoredVariables::from_objects(&current.name, &content.manifests)?;
+    }
+
+    let replay = ReleaseReplay::read(target, facts)?;
+    let mut stored = differing(&current.variables, &restored);
+    if replay.is_none() && restored.is_empty() && current.released_variables.is_empty() {
+        // The Secrets are part of neither release, so the rollback leaves them alone.
+        stored.clear();
+    }
+    plan.reverted = &stored | &replay.as_ref().map(ReleaseReplay::local_changes).unwrap_or_default();
+
+    let changes_code = replay.as_ref().map_or(!live.has_same_images(target), |replay| replay.changes_code);
+    let selectors = replay.map(|replay| replay.selectors).unwrap_or_default();
+    let mut fix = "to keep the current variables, add --keep-variables".to_owned();
+    let mut guarded = current.variables.differing_from(&current.released_variables);
+    guarded.retain(|name| stored.contains(name));
+
+    if must_keep || changes_code && !plan.reverted.is_subset(&selectors) {
+        match keeping_variables(target, facts) {
+            Ok(kept) => {
+                plan.request = kept.whole_request();
+                (plan.reverted, plan.kept) = plan.reverted.into_iter().partition(|name| selectors.contains(name));
+                guarded.retain(|name| selectors.contains(name));
+            }
+            Err(Undecided::Refused(errors)) if !must_keep => {
+                let reasons = errors.iter().flat_map(|error| [Some(&error.message), error.hint.as_ref()]).flatten();
+                fix = reasons.map(String::as_str).collect::<Vec<_>>().join("; ");
+                guarded.extend(plan.reverted.difference(&selectors).cloned());
+            }
+            Err(error) => return Err(error),
+        }
+    } else if has_apply_since(history, target) {
+        guarded.extend(stored.difference(&selectors).cloned());
+    }
+
+    let hazard = |name: &String| {
+        let subject = format!("{}/{}/{name}", current.namespace, current.name);
+        let effect = format!("revert the variable {name} to its state in release {}", target.spec.number);
+        Hazard::new(HazardKind::LosesVariable, subject, effect).with_fix(fix.clone())
+    };
+    plan.hazards = guarded.iter().map(hazard).collect();
+    Ok(plan)
+}
 
 /// Plans a rollback to the files and images of `target`, with the current variables.
 pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<DeployPlan> {
@@ -38,7 +136,7 @@ pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<Depl
     let title = target.title();
     let Some(replay) = ReleaseReplay::read(target, facts)? else {
         let why = format!("{title} or the live release has no recorded Compose file that you may read");
-        return Err(refusal(why).hint("roll back without --keep-variables, or apply the earlier files").into());
+        return Err(refusal(why).hint("apply the earlier files instead").into());
     };
 
     let [before, after] = [&replay.before, &replay.after].map(image_variables);
@@ -76,23 +174,6 @@ pub fn keeping_variables(target: &Release, facts: &ProjectFacts) -> Decided<Depl
     Ok(plan)
 }
 
-/// Returns the names of the variables that a plain rollback to `target` changes, if it also changes the code.
-pub fn reverted_variables(target: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
-    let Some(replay) = ReleaseReplay::read(target, facts)?.filter(|it| it.changes_code) else { return Ok(Vec::new()) };
-    let current = &replay.kept.variables;
-    let restored = &replay.restored.released_variables;
-
-    let mut names = current.differing_from(restored);
-    names.extend(restored.differing_from(current));
-
-    // Only the services show the values that came from a shell or a local file.
-    let running = RunningVariables { released: replay.before, ..RunningVariables::default() };
-    let changes = judge(&running, &replay.after, current, &TrackedSources::default(), &|_| None).changes;
-    names.extend(changes.into_values().flat_map(BTreeMap::into_keys));
-
-    Ok(names.difference(&replay.selectors).cloned().collect())
-}
-
 /// Returns the tracked files that differ between the live release and `target`, but that a rollback leaves as they are.
 pub fn unreverted_files(target: &Release, facts: &ProjectFacts) -> Decided<Vec<String>> {
     let current = StoredProject::read(&target.metadata.namespace, &target.spec.project, facts)?;
@@ -115,10 +196,18 @@ pub fn unreverted_files(target: &Release, facts: &ProjectFacts) -> Decided<Vec<S
     Ok(paths)
 }
 
+fn has_apply_since(history: &ReleaseHistory, target: &Release) -> bool {
+    let mut later = history.all().iter().take_while(|release| release.spec.number > target.spec.number);
+    later.any(|it| it.spec.cause == ReleaseCause::Apply && it.status.rolled_out_at.is_some() && !it.is_undone())
+}
+
+fn differing(one: &StoredVariables, other: &StoredVariables) -> BTreeSet<String> {
+    &one.differing_from(other) | &other.differing_from(one)
+}
+
 /// The source of an earlier release, with its own variables and with the current ones.
 struct ReleaseReplay {
-    /// The project as that release had it, and its services.
-    restored: StoredProject,
+    /// The services as that release had them.
     before: VariablesByService,
     /// The project with that release's files and the current variables, and its services.
     kept: StoredProject,
@@ -158,10 +247,20 @@ impl ReleaseReplay {
         // The result counts as released, because the variables that only newer code uses are not lost by mistake.
         let mut kept = restored.clone();
         kept.recording = Some(source.clone());
+        for name in &selectors {
+            kept.variables.copy_variable(name, &restored.released_variables);
+        }
         kept.released_variables = kept.variables.clone();
         let after = released_services(&kept, false);
 
-        Ok(Some(ReleaseReplay { restored, before, kept, after, source, ambiguous, selectors, changes_code }))
+        Ok(Some(ReleaseReplay { before, kept, after, source, ambiguous, selectors, changes_code }))
+    }
+
+    /// Returns the variables from a shell or a local file that have changed since that release.
+    fn local_changes(&self) -> BTreeSet<String> {
+        let running = RunningVariables { released: self.before.clone(), ..RunningVariables::default() };
+        let changes = judge(&running, &self.after, &self.kept.variables, &TrackedSources::default(), &|_| None).changes;
+        changes.into_values().flat_map(BTreeMap::into_keys).chain(self.ambiguous.iter().cloned()).collect()
     }
 }
 

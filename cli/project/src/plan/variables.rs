@@ -66,24 +66,32 @@ pub fn plan_variables(
 /// Plans the release of a Compose file that consists of one text.
 pub fn plan_pasted(namespace: &str, project: &str, text: &str, facts: &ProjectFacts) -> Decided<DeployPlan> {
     let stored = StoredProject::read(namespace, &copepod_compose::project_label(project), facts)?;
-    let intent =
-        DeployIntent { namespace: namespace.to_owned(), refresh: TagRefresh::Nothing, ..DeployIntent::default() };
+    let intent = DeployIntent {
+        namespace: namespace.to_owned(),
+        refresh: TagRefresh::Nothing,
+        prunes_services: true,
+        ..DeployIntent::default()
+    };
     plan(&intent, &ProjectCheckout::of_compose(ProjectInput::pasted(project, text, stored)), facts)
 }
 
 /// Stores the variables for the next apply. This is not an error, because scripts run `env set` before `apply`.
-fn only_store(stored: &StoredProject, mut warnings: Vec<String>) -> Decided<DeployPlan> {
+fn only_store(stored: &StoredProject, warnings: Vec<String>) -> Decided<DeployPlan> {
     let StoredProject { namespace, name, .. } = stored;
     let secrets = stored.variables.to_secrets(name).into_iter();
     let objects = secrets.map(|object| ComposeObject { object, file: "variables".into(), line: 1 }).collect();
-    warnings.push(match stored.live().filter(|live| live.spec.objects.iter().all(|it| it.service.is_empty())) {
-        Some(live) => format!("{} has no Compose file, so its variables have no effect", live.spec.shown_name()),
-        None => {
-            format!("the variables take effect when you next apply the Compose file of {name} in namespace {namespace}")
-        }
-    });
-
     let mut plan = DeployPlan { manifests: conversion::manifests(objects, namespace)?, warnings, ..Default::default() };
+
+    match stored.live().filter(|live| live.spec.objects.iter().all(|it| it.service.is_empty())) {
+        Some(live) => {
+            let name = live.spec.shown_name();
+            plan.warnings.push(format!("{name} has no Compose file, so its variables have no effect"));
+        }
+        None => {
+            let line = format!("stored the variables for the next apply of {name} in namespace {namespace}");
+            plan.variables.changes.push(line);
+        }
+    }
     plan.request.force = true;
     Ok(plan)
 }

@@ -164,14 +164,22 @@ def configs_and_secrets(project: Project) -> None:
 
 def profiles_and_overrides(project: Project) -> None:
     project.write("compose.override.yaml", "services: {app: {environment: {B: override}}}")
-    project.deploy(
+    project.define(
         "services: {app: {image: BOX, environment: [A=base, B=base]}, tool: {image: BOX, profiles: [tools]}}"
     )
+    unnamed = Intentional("0", "1", "An override file is an error until you have chosen with `-f`")
+    project.observe("a command that names no file", status_of(project.preview_without_a_path), unnamed)
+
+    project.up("-f", "compose.yaml", "-f", "compose.override.yaml")
     project.sees("app", "echo $A $B", "base override")
     project.observe("services", project.running(), "app")
 
     project.up("--profile=tools")
     project.observe("services with the profile", project.running(), "app tool")
+
+    project.edit("profiles: [tools]", "profiles: [tools], environment: [A=new]")
+    project.up()
+    project.sees_soon("tool", "echo x$A", Intentional("x", "xnew", "uses those of the live release"))
 
 
 def logs_and_commands(project: Project) -> None:

@@ -110,7 +110,8 @@ def missing_image(project: Project) -> None:
 def removed_service(project: Project) -> None:
     project.deploy("services: {app: {image: BOX}, old: {image: BOX}}")
     project.deploy("services: {app: {image: BOX}}")
-    project.observe("services", project.running(), "app old")
+    pruned = Intentional("app old", "app", "An apply deletes a service that has left the file")
+    project.observe_soon("services", project.running, pruned)
 
     project.up(prune=True)
     project.observe_soon("services after pruning", project.running, "app")

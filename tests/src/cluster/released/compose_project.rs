@@ -80,7 +80,7 @@ pub fn roll_back_to_the_first_release(cluster: &LabCluster) {
     let before = greeting();
     assert_eq!(before.trim(), "hello");
 
-    cluster.ok(&["rollback", "shop", "-n", "shop", "--to", "1"]);
+    cluster.ok(&["rollback", "shop", "-n", "shop", "--to", "1", "--accept", "loses-variable:shop/shop/GREETING"]);
     cluster.until("the site has the default greeting", || greeting().trim() == "none");
 }
 

@@ -110,7 +110,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     let load = HttpLoad::on(vec![address.clone()], "/page", 1);
     let (is_ready, said) = release("blue", "echo no database; exit 3");
     assert!(!is_ready && said.contains("Rolled back to release 1") && said.contains("no database"), "{said}");
-    assert!(said.contains("`copepod delete deployment/shop-db"), "{said}");
+    assert!(said.contains("shop-db deleted"), "{said}");
     let (answers, failures) = load.end();
     assert!(!answers.is_empty() && failures.is_empty(), "{failures:?}");
     // A replacement has the old image and the old Secret.
@@ -136,7 +136,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
     assert!(as_user(&["rollout", "restart", "deployment/web"]).0);
     let (is_rolled_out, said) = as_user(&["rollout", "status", "deployment/web"]);
     assert!(is_rolled_out, "{said}");
-    cluster.until("a restart keeps the first release", || serves("one red"));
+    cluster.until("a restart keeps the first release", || serves("one violet"));
 
     write(".env", "");
     write("compose.yaml", "services: {web: {image: shop-web, pull_policy: never}}");
@@ -397,7 +397,7 @@ fn a_variable_of_the_shell_is_listed_and_a_new_override_file_is_refused() {
     let [main, second] = ["compose.yaml", "compose.override.yaml"].map(|name| format!("{}/{name}", apply[2]));
     fs::write(&second, "services: {web: {environment: [TRACE=on]}}").expect("written");
     let (has_succeeded, said) = run_with_mode(&apply);
-    assert!(!has_succeeded && said.contains("neither Git nor the live release has"), "{said}");
+    assert!(!has_succeeded && said.contains("neither this command nor the live release"), "{said}");
     assert_eq!((n_releases(), versions()), (2, before));
 
     for arguments in [&["apply", "-f", &main, "-f", &second, "--wait"][..], &apply] {

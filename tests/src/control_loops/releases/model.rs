@@ -8,6 +8,7 @@ mod client;
 mod dice;
 mod generator;
 mod identity;
+mod inputs;
 mod kept_variables;
 mod node;
 mod product;
@@ -23,7 +24,7 @@ use std::{
 
 use product::{PlantedBug, Product};
 use rules::Model;
-use steps::{Deployer, Fault, OVERRIDE, TeamStep};
+use steps::{Deployer, Fault, TeamStep};
 
 const SEQUENCES: u64 = 500;
 
@@ -179,10 +180,6 @@ fn the_model_finds_files_that_are_mistaken_for_tracked_or_untracked() {
         |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.untracked.is_none()),
     );
     assert_found(PlantedBug::Tracks(".env"), |step| matches!(step, TeamStep::Apply { by: Deployer::Bob, .. }));
-    assert_found(
-        PlantedBug::Tracks(OVERRIDE),
-        |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.has_override),
-    );
 }
 
 #[test]

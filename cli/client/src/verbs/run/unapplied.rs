@@ -10,17 +10,20 @@ use copepod_api::{
     compose::pod_template,
     json::{self, at, map_at},
 };
-use copepod_project::{manifest::ObjectManifest, plan::plan};
+use copepod_project::{
+    manifest::ObjectManifest,
+    plan::{DeployIntent, plan},
+};
 use serde_json::Value;
 
 use crate::{
     cluster::targets::names::service_label,
     connection::Client,
-    deploy::{ApplyOptions, gather, releases::lists::WorkloadLists, seed::SeedPlan, send::Transactions},
+    deploy::{gather, releases::lists::WorkloadLists, seed::SeedPlan, send::Transactions},
     error::{CliError, CliResult},
     follow::Wait,
     manifests::{self, sources::ManifestSources},
-    output::with_progress,
+    output::{plain, with_progress},
     verbs::services::{self, ServiceWorkload, WORKLOAD_KINDS},
 };
 
@@ -30,10 +33,8 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
         return Ok(None);
     }
 
-    let mut checkout = manifests::read(&ManifestSources::for_service(service), client, Some(namespace)).await?;
-    // This command has no -f with which to choose the files.
-    checkout.compose.iter_mut().for_each(|project| project.implicit_overrides.clear());
-    let intent = ApplyOptions::default().intent(namespace);
+    let checkout = manifests::read(&ManifestSources::for_service(service), client, Some(namespace)).await?;
+    let intent = DeployIntent { namespace: namespace.to_owned(), ..DeployIntent::default() };
     let mut plan = gather::decide(client, |facts| plan(&intent, &checkout, facts)).await?;
     let described = workloads_of(&plan.manifests);
     let Some(own) = described.iter().find(|it| it.service() == service_label(service)).cloned() else {
@@ -41,7 +42,9 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
     };
 
     eprintln!("{service} is not applied in namespace {namespace}, so it runs from the Compose file");
-    plan.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
+    let new_warnings = plan.warnings.iter().filter(|warning| !plan.repeated_warnings.contains(*warning));
+    new_warnings.for_each(|warning| eprintln!("warning: {warning}"));
     if !plan.steps.conflicts.is_empty() {
         return Err(
             CliError::new(plan.steps.conflicts.join("\n")).hint("nothing was changed; delete the old service first")

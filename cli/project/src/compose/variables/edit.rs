@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService};
+use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService, with_slashes};
 
 use super::{
     judgement::{image_variables, references},
@@ -57,6 +57,41 @@ impl EditedProject<'_> {
         Ok(warnings)
     }
 
+    /// Assigns the files that were stored under their own names, as if the Compose file had been known then.
+    pub fn assign_files(mut self) -> Result<(), ProjectError> {
+        if self.described.is_empty() {
+            return Ok(());
+        }
+
+        let files = &mut self.stored.files;
+        let origins = std::mem::take(&mut files.origins);
+        let stored: BTreeSet<String> = files.scopes.values().flatten().chain(files.values.keys()).cloned().collect();
+
+        let mut reassigned = Vec::new();
+        for old in stored {
+            let new = self.identify(Path::new(origins.get(&old).unwrap_or(&old)))?;
+            if new == old {
+                continue;
+            }
+
+            for scope in self.stored.files.scopes.values_mut() {
+                if scope.remove(&old) {
+                    scope.insert(new.clone());
+                }
+            }
+            reassigned.extend(self.stored.files.values.remove(&old).map(|values| (new, values)));
+        }
+
+        for (file, values) in reassigned {
+            if file == DOT_ENV {
+                values.iter().for_each(|(name, value)| self.share(&file, name, value));
+            } else {
+                self.stored.files.values.entry(file).or_default().extend(values);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the env files that services name, or `None` if no Compose file is known.
     fn env_files(&self) -> Option<BTreeSet<String>> {
         if self.described.is_empty() {
@@ -71,6 +106,15 @@ impl EditedProject<'_> {
         let env_files = self.env_files();
         let fills_references = file == DOT_ENV || is_flag || env_files.is_none();
 
+        if env_files.is_none() {
+            // Of two files with one name, only that name is common to both.
+            let path = with_slashes(path);
+            let origin = self.stored.files.origins.entry(file.clone()).or_insert(path.clone());
+            if *origin != path {
+                origin.clone_from(&file);
+            }
+        }
+
         let mut warnings = Vec::new();
         for (name, value) in values {
             let is_referenced = !fills_references && self.supplies_references(&file, name, value);
@@ -78,7 +122,11 @@ impl EditedProject<'_> {
 
             // Without a Compose file, two files with the same name in them may still be meant for two services.
             let is_taken = env_files.is_none() && files.scopes.get(name).is_some_and(|it| !it.contains(&file));
-            if fills_references && (file == DOT_ENV || !is_taken) {
+            if is_taken && file == DOT_ENV {
+                self.share(&file, name, value);
+                continue;
+            }
+            if fills_references && !is_taken {
                 if shared.insert(name.clone(), value.clone()).is_none() || files.scopes.contains_key(name) {
                     files.scopes.entry(name.clone()).or_default().insert(file.clone());
                 }
@@ -144,13 +192,14 @@ impl EditedProject<'_> {
 
         let others = files.scopes.insert(name.to_owned(), [file.to_owned()].into()).unwrap_or_default();
         if let Some(previous) = shared.insert(name.to_owned(), value.to_owned()) {
-            for other in others {
+            for other in others.into_iter().filter(|other| other != file) {
                 files.values.entry(other).or_default().insert(name.to_owned(), previous.clone());
             }
         }
     }
 
     /// Returns the project's env file that a path stands for. A file that no service names takes the place of `.env`.
+    /// Without a Compose file, it keeps its name until `assign_files`.
     fn identify(&self, path: &Path) -> Result<String, ProjectError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let Some(named) = self.env_files() else { return Ok(name.into_owned()) };

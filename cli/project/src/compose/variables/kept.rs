@@ -1,4 +1,4 @@
-//! Gives the source of an earlier release the variables of the live release, for `rollback --keep-variables`.
+//! Gives the source of an earlier release the variables of the live release, for a rollback of code.
 //!
 //! A file that Git tracks belongs to the code, and returns with it. The shell and other env files supply variables, but
 //! two releases may have read the same variable from different places. Lines are copied instead of values where
@@ -15,7 +15,10 @@ use super::{
     judgement::references,
     stored::{DOT_ENV, StoredVariables},
 };
-use crate::compose::{host::env_file_line, recording::ProjectRecording};
+use crate::compose::{
+    host::env_file_line,
+    recording::{InputNames, ProjectRecording},
+};
 
 /// The recorded env file that replaces the untracked `--env-file`s if the two releases used different ones.
 const MERGED_FILE: &str = "(kept variables)";
@@ -54,6 +57,11 @@ impl VariableMerge<'_> {
         if self.older.reference_files() != self.newer.reference_files() {
             self.merge_flags(&mut source);
         }
+
+        // The next apply needs the env files from which the kept variables come.
+        let env_files = self.newer.recording.input_names().env_files;
+        source.inputs = Some(InputNames { env_files, ..self.older.recording.input_names() });
+
         let ambiguous = self.follow_moved_variables(&mut source);
         (source, ambiguous)
     }

@@ -114,21 +114,28 @@ impl VariableReport {
         self.judgement.changes.extend(other.judgement.changes);
     }
 
+    /// Returns the warning about stored variables that reach no service. The other warnings are about this machine.
+    pub fn unused_warning(&self) -> Option<String> {
+        if self.judgement.unused.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "no service gets {} from the cluster's variables; the Compose file must refer to a variable as ${{NAME}} \
+             or through `env_file`, and a value written in `environment` wins",
+            join(&self.judgement.unused, ", ")
+        ))
+    }
+
     /// Returns the changes for scripts, such as `{"web": {"DEBUG": "removed"}}`.
     pub fn to_json(&self) -> Value {
         json!(self.judgement.changes)
     }
 
     fn of(judgement: VariableJudgement) -> VariableReport {
-        let mut report = VariableReport { changes: judgement.change_lines(), ..Default::default() };
-        if !judgement.unused.is_empty() {
-            report.warnings.push(format!(
-                "no service gets {} from the cluster's variables; the Compose file must refer to a variable as \
-                 ${{NAME}} or through `env_file`, and a value written in `environment` wins",
-                join(&judgement.unused, ", ")
-            ));
-        }
-        VariableReport { judgement, ..report }
+        let mut report = VariableReport { changes: judgement.change_lines(), judgement, ..Default::default() };
+        report.warnings.extend(report.unused_warning());
+        report
     }
 }
 

@@ -34,6 +34,9 @@ pub struct StoredEnvFiles {
     pub scopes: BTreeMap<String, BTreeSet<String>>,
     /// The values that belong to one env file alone, by that file.
     pub values: BTreeMap<String, VariableValues>,
+    /// The paths of the files that were stored before any Compose file was known. The next apply assigns them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub origins: BTreeMap<String, String>,
 }
 
 impl StoredVariables {
@@ -59,7 +62,7 @@ impl StoredVariables {
         Ok(stored)
     }
 
-    /// Returns the manifests of the Secrets. They are part of each release, so a rollback restores them.
+    /// Returns the manifests of the Secrets. They are part of each release, so a rollback can restore them.
     pub fn to_secrets(&self, project: &str) -> Vec<Value> {
         let [values_name, files_name] = Self::secret_names(project);
         let [has_values, had_files] = self.existing;
@@ -93,6 +96,14 @@ impl StoredVariables {
             }
         }
         values
+    }
+
+    /// Gives a variable of the project the value and the env files that it has in `other`, or removes it.
+    pub fn copy_variable(&mut self, name: &str, other: &StoredVariables) {
+        self.values.remove(name);
+        self.values.extend(other.values.get(name).map(|value| (name.to_owned(), value.clone())));
+        self.files.scopes.remove(name);
+        self.files.scopes.extend(other.files.scopes.get(name).map(|scope| (name.to_owned(), scope.clone())));
     }
 
     /// Returns the names that `other` has with a different value, or not at all.

@@ -43,17 +43,12 @@ impl TeamProject {
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
-    /// `git` for a file that Git tracks. `override` is an implicit override file, and `-f` a specified one.
+    /// `git` for a file that Git tracks.
     fn apply(&mut self, services: &str, sources: &[(&str, &str)]) -> Printed {
         let files = vec![("compose.yaml".to_owned(), format!("services: {{{services}}}"))];
         let mut machine = ProjectRecording { directory: "/shop".into(), files, ..Default::default() };
-        let mut implicit_overrides = Vec::new();
         for &(source, text) in sources {
             match source {
-                "override" | "-f" => {
-                    machine.files.push((text.into(), "services: {web: {command: debug}}".into()));
-                    implicit_overrides.extend((source == "override").then(|| text.to_owned()));
-                }
                 "shell" => machine.environment = read_env_file("", text, &|_| None).unwrap().0,
                 "--env-file" => machine.env_file_flags.push(text.into()),
                 "git" => drop(machine.tracked.insert(text.into())),
@@ -62,7 +57,7 @@ impl TeamProject {
         }
 
         let mut input = ProjectInput::of_recording(machine, self.stored.clone());
-        input.implicit_overrides = implicit_overrides;
+        input.assign_stored_files().unwrap();
         self.release(&input)
     }
 
@@ -510,26 +505,21 @@ fn a_tracked_env_file_can_be_replaced_by_a_shorter_one() {
 }
 
 #[test]
-fn an_untracked_override_is_refused_until_it_is_live() {
-    let name = "compose.override.yaml";
-    let file = "web: {image: web, environment: [KEY]}";
-    for (has_variables, sources, is_refused) in [
-        (true, vec![("override", name)], true),
-        (true, vec![("override", name), ("git", name)], false),
-        (true, vec![("-f", name)], false),
-        (false, vec![("override", name)], false),
+fn a_file_that_is_stored_before_the_first_apply_finds_its_service() {
+    for (stored, listed, expected) in [
+        ("production.env", ".env", "KEY=real"),
+        ("web.env", "config/web.env", "KEY=real"),
+        ("backend/.env", "backend/.env", "KEY=real"),
+        (".env", "backend/.env", ""),
     ] {
         let mut team = TeamProject::new();
-        if has_variables {
-            team.env("KEY=real").unwrap();
-        }
-        team.apply(file, &[]).unwrap();
+        team.store("db.env", "KEY=db").unwrap();
+        team.store(stored, "KEY=real").unwrap();
 
-        let refusal = team.apply(file, &sources).err().unwrap_or_default();
-        assert_eq!(refusal.contains(name), is_refused, "{has_variables} {sources:?}");
-
-        team.apply(file, &[("-f", name)]).unwrap();
-        team.apply(file, &[("override", "shop/compose.override.yaml")]).unwrap();
+        let web = format!("web: {{image: web, env_file: [{{path: {listed}, required: false}}]}}");
+        team.apply(&format!("{web}, db: {{image: db, env_file: db.env}}"), &[]).unwrap();
+        assert_eq!(team.secret_of("web"), expected, "{stored} for {listed}");
+        assert_eq!(team.secret_of("db"), "KEY=db", "{stored} for {listed}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cases of `rollback --keep-variables` that the model does not have: migrations, local values and refusals.
+//! What a rollback does to variables, where the model does not say: defaults, migrations, local values and refusals.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use copepod_project::{
     paths::{SourcePath, SourcePaths},
     plan::{
         DeployIntent, plan,
-        rollback::{keeping_variables, reverted_variables},
+        rollback::{RollbackPlan, default_target, keeping_variables, plan_rollback},
         variables::plan_variables,
     },
 };
@@ -25,14 +25,14 @@ use crate::control_loops::{
     releases::{cluster, project},
 };
 
-struct Shop {
-    cluster: Cluster,
+pub(super) struct Shop {
+    pub cluster: Cluster,
     node: SimulatedNode,
     disk: SimulatedDisk,
 }
 
 impl Shop {
-    fn new() -> Shop {
+    pub fn new() -> Shop {
         Shop { cluster: cluster(), node: SimulatedNode::default(), disk: SimulatedDisk::default() }
     }
 
@@ -46,11 +46,11 @@ impl Shop {
         shop
     }
 
-    fn client(&self) -> SimulatedClient<'_> {
+    pub fn client(&self) -> SimulatedClient<'_> {
         SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &self.disk, refresh: None }
     }
 
-    fn send(&mut self, request: ApplyRequest) {
+    pub fn send(&mut self, request: ApplyRequest) {
         let start = server::prepare(&self.cluster, request).unwrap();
         server::commit(&mut self.cluster, start);
         self.settle();
@@ -81,7 +81,7 @@ impl Shop {
         self.send(server::received(&plan));
     }
 
-    fn set(&mut self, name: &str, value: Option<&str>) {
+    pub fn set(&mut self, name: &str, value: Option<&str>) {
         let mut edit = VariableEdit::default();
         edit.variables.insert(name.to_owned(), value.map(str::to_owned));
         let plan = self.client().decide(|facts| plan_variables("default", "shop", &edit, None, facts)).unwrap();
@@ -95,9 +95,13 @@ impl Shop {
         Ok(())
     }
 
-    fn warned_names(&self, number: u64) -> Vec<String> {
+    /// Rolls back as a user who accepts all hazards, and returns the plan.
+    pub fn roll_back(&mut self, number: Option<u64>) -> RollbackPlan {
         let history = self.cluster.history();
-        self.client().decide(|facts| reverted_variables(history.get(number).unwrap(), facts)).unwrap()
+        let target = number.map_or(default_target(&history, false), |number| history.get(number)).unwrap();
+        let plan = self.client().decide(|facts| plan_rollback(target, false, facts)).unwrap();
+        self.send(serde_json::from_value(json!(plan.request)).unwrap());
+        plan
     }
 
     /// Returns the image and the key of the pod of `web`.
@@ -116,13 +120,31 @@ fn web(image: &str) -> Value {
 }
 
 #[test]
-fn only_a_rollback_of_both_code_and_variables_warns() {
-    let mut shop = Shop::after_rotation();
-    assert_eq!(shop.warned_names(1), ["KEY"]);
-    assert!(shop.warned_names(2).is_empty());
+fn a_rollback_of_code_keeps_the_variables_and_one_of_variables_names_them() {
+    for (number, served, line) in [
+        (Some(1), "web:1 current", "variables that keep their current values: KEY"),
+        (None, "web:2 revoked", "variables that are reverted: KEY"),
+    ] {
+        let mut shop = Shop::after_rotation();
+        let plan = shop.roll_back(number);
+        assert_eq!((shop.served(), plan.variable_lines()), (served.to_owned(), vec![line.to_owned()]));
+        assert!(plan.hazards.is_empty());
+    }
+}
 
+#[test]
+fn repeated_rollbacks_pass_over_a_rotation() {
+    let mut shop = Shop::after_rotation();
     shop.apply(&web("web:3"), "");
-    assert!(shop.warned_names(3).is_empty());
+    for served in ["web:2 current", "web:1 current"] {
+        assert!(shop.roll_back(None).hazards.is_empty());
+        assert_eq!(shop.served(), served);
+    }
+
+    // This release has the live code, so only its variables can be meant.
+    let plan = shop.roll_back(Some(1));
+    assert_eq!(plan.hazards[0].id.as_str(), "loses-variable:default/shop/KEY");
+    assert_eq!(shop.served(), "web:1 revoked");
 }
 
 #[test]
@@ -159,9 +181,8 @@ fn a_value_from_a_local_file_is_kept_unless_it_selects_the_image() {
     let mut shop = Shop::new();
     shop.apply(&web("web:${TAG}"), "TAG=1\nKEY=revoked");
     shop.apply(&web("web:${TAG}"), "TAG=2\nKEY=current");
-    assert_eq!(shop.warned_names(1), ["KEY"]);
 
-    shop.restore_code(1).unwrap();
+    assert!(shop.roll_back(None).hazards.is_empty());
     assert_eq!(shop.served(), "web:1 current");
 }
 
@@ -200,18 +221,29 @@ fn keeping_the_variables_is_refused_without_a_source() {
 }
 
 #[test]
-fn keeping_the_variables_is_refused_if_they_do_not_fit_the_old_code() {
+fn a_stored_tag_returns_with_the_code() {
     let mut shop = Shop::new();
     shop.set("KEY", Some("old"));
     shop.set("TAG", Some("1"));
     shop.apply(&web("web:${TAG}"), "");
     shop.set("TAG", Some("2"));
-    let refusal = shop.restore_code(1).unwrap_err();
-    assert!(refusal.contains("TAG selects another image"), "{refusal}");
+    shop.set("KEY", Some("new"));
 
-    shop.set("TAG", Some("1"));
-    shop.apply(&json!({"web": {"image": "web:${TAG}"}}), "");
+    assert!(shop.roll_back(Some(1)).hazards.is_empty());
+    assert_eq!(shop.served(), "web:1 new");
+}
+
+#[test]
+fn a_variable_that_the_old_code_needs_again_is_a_hazard() {
+    let mut shop = Shop::new();
+    shop.set("KEY", Some("old"));
+    shop.apply(&web("web:1"), "");
+    shop.apply(&json!({"web": {"image": "web:2"}}), "");
     shop.set("KEY", None);
     let refusal = shop.restore_code(1).unwrap_err();
     assert!(refusal.contains("needs KEY, which has no value now"), "{refusal}");
+
+    let plan = shop.roll_back(Some(1));
+    assert_eq!(plan.hazards[0].id.as_str(), "loses-variable:default/shop/KEY");
+    assert_eq!(shop.served(), "web:1 old");
 }

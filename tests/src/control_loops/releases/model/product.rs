@@ -23,7 +23,9 @@ use copepod_api::{
 };
 use copepod_project::{
     checkout::ProjectCheckout,
-    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording, variables::edit::VariableEdit},
+    compose::{
+        ComposeOrigin, ProjectInput, inputs::FileChoice, recording::ProjectRecording, variables::edit::VariableEdit,
+    },
     paths::{SourcePath, SourcePaths},
     plan::{DeployIntent, plan, rollback::keeping_variables, variables::plan_variables},
 };
@@ -190,7 +192,7 @@ impl Product {
         let refusal = outcome.as_ref().err().filter(|error| error.contains(OVERRIDE)).cloned();
         if refusal.is_some() {
             let mut compose = checkout.compose.clone();
-            compose[0].implicit_overrides.clear();
+            compose[0].file_choice = FileChoice::Specified;
             let explicit = ProjectCheckout { paths: checkout.paths.clone(), compose, manifests: Vec::new() };
             outcome = self.client().decide(|facts| plan(intent, &explicit, facts));
         }
@@ -240,7 +242,7 @@ impl Product {
         let path = SourcePath::File(format!("{}/compose.yaml", command.directory));
         let paths = SourcePaths { paths: vec![path], ..SourcePaths::default() };
         let mut project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
-        project.implicit_overrides.extend(checkout.has_override.then(|| OVERRIDE.to_owned()));
+        project.file_choice = FileChoice::Directory;
         ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) }
     }
 

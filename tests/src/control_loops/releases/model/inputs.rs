@@ -1,0 +1,221 @@
+//! Applies that leave out the files, env files or profiles of the live release, and what they prune and repeat.
+
+use std::rc::Rc;
+
+use copepod_api::resource::DEPLOYMENTS;
+use copepod_project::{
+    checkout::ProjectCheckout,
+    compose::{
+        ComposeOrigin, ProjectInput,
+        inputs::FileChoice,
+        recording::{InputNames, ProjectRecording},
+    },
+    paths::{SourcePath, SourcePaths},
+    plan::{DeployIntent, DeployPlan, plan},
+};
+
+use super::{kept_variables::Shop, server};
+
+const MAIN: (&str, &str) = ("compose.yaml", "services: {web: {image: web, environment: [MODE]}}");
+const PROD: (&str, &str) = ("prod.yaml", "services: {web: {command: prod}, cache: {image: cache}}");
+const OVERRIDE: (&str, &str) = ("compose.override.yaml", "services: {debug: {image: debug}}");
+const JOBS: (&str, &str) = ("compose.yaml", "services: {web: {image: web}, worker: {image: web, profiles: [jobs]}}");
+
+impl Shop {
+    /// Plans a command line in a new clone with these files. `COMPOSE_FILE=A:B` stands for a line in its `.env`.
+    fn plan(&self, line: &str, files: &[(&str, &str)]) -> Result<DeployPlan, String> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let values = |flag: &str| -> Vec<String> {
+            words.windows(2).filter(|pair| pair[0] == flag).map(|pair| pair[1].replace("''", "")).collect()
+        };
+        let text_of = |name: &str| files.iter().find(|(own, _)| *own == name).map(|(_, text)| (*text).to_owned());
+
+        let (names, choice) = match line.strip_prefix("COMPOSE_FILE=") {
+            Some(list) => (list.split(':').map(str::to_owned).collect(), FileChoice::DotEnv { is_tracked: false }),
+            None if words.contains(&"-f") => (values("-f"), FileChoice::Specified),
+            None => (vec![MAIN.0.to_owned(), OVERRIDE.0.to_owned()], FileChoice::Directory),
+        };
+        let read: Vec<(String, String)> = names.iter().filter_map(|it| Some((it.clone(), text_of(it)?))).collect();
+
+        let directory = format!("/clones/{}", self.cluster.view.revision().0);
+        let inputs = InputNames {
+            files: read.iter().map(|(name, _)| name.clone()).collect(),
+            env_files: values("--env-file"),
+            ..InputNames::default()
+        };
+        let command = ProjectRecording {
+            name: "shop".into(),
+            directory: directory.clone(),
+            files: read,
+            profiles: values("--profile"),
+            env_file_flags: values("--env-file"),
+            inputs: Some(inputs),
+            ..ProjectRecording::default()
+        };
+        let texts = files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        let machine = ProjectRecording {
+            texts: texts.clone().collect(),
+            env_files: texts.clone().collect(),
+            regular_files: texts.map(|(name, _)| name).collect(),
+            ..command.clone()
+        };
+
+        let mut project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
+        project.file_choice = choice;
+        let paths = SourcePaths { paths: vec![SourcePath::Directory("shop".into())], ..SourcePaths::default() };
+        let checkout = ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) };
+
+        let prunes = words.contains(&"--prune");
+        let intent = DeployIntent { namespace: "default".into(), prunes, prunes_services: true, ..Default::default() };
+        self.client().decide(|facts| plan(&intent, &checkout, facts))
+    }
+
+    /// Applies as a user who accepts all hazards, and returns their IDs.
+    fn deploy(&mut self, line: &str, files: &[(&str, &str)]) -> String {
+        let plan = self.plan(line, files).unwrap();
+        self.send(server::received(&plan));
+        plan.hazards.iter().map(|hazard| hazard.id.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn refusal(&self, line: &str, files: &[(&str, &str)]) -> String {
+        self.plan(line, files).err().unwrap_or_default()
+    }
+
+    fn services(&self) -> String {
+        self.cluster.view.objects(&DEPLOYMENTS, None).map(|it| it.key.name()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn n_releases(&self) -> usize {
+        self.cluster.history().all().len()
+    }
+}
+
+#[test]
+fn a_plain_apply_repeats_the_inputs_of_the_live_release() {
+    let files = [MAIN, PROD, (".env", "MODE=development"), ("prod.env", "MODE=production")];
+    let mut shop = Shop::new();
+    shop.deploy("-f compose.yaml -f prod.yaml --env-file prod.env", &files);
+
+    let notices = shop.plan("", &files).unwrap().notices;
+    assert!(notices[0].ends_with("-f compose.yaml -f prod.yaml --env-file prod.env"), "{notices:?}");
+    assert_eq!((shop.deploy("", &files), shop.n_releases()), (String::new(), 1));
+
+    // A checkout without the env file needs its values in the cluster.
+    assert!(shop.refusal("", &files[..3]).contains("prod.env is missing"));
+    shop.set("MODE", Some("production"));
+    assert_eq!((shop.deploy("", &files[..3]), shop.n_releases()), (String::new(), 2));
+}
+
+#[test]
+fn dropping_an_input_is_a_hazard_once() {
+    let all = [JOBS, PROD, ("a.env", ""), ("b.env", "")];
+    for (first, second, files, dropped) in [
+        ("-f compose.yaml -f prod.yaml", "-f compose.yaml", &all[..], "prod.yaml"),
+        ("-f compose.yaml -f prod.yaml", "", &all[..1], "prod.yaml"),
+        ("--env-file a.env", "--env-file b.env", &all[..], "a.env"),
+        ("--profile jobs", "--profile ''", &all[..], "jobs"),
+    ] {
+        let mut shop = Shop::new();
+        shop.deploy(first, &all);
+        assert_eq!(shop.deploy(second, files), format!("drops-input:default/shop/{dropped}"));
+
+        assert_eq!(shop.deploy(second, files), "", "{second}");
+        let plain = shop.plan("", &all).unwrap();
+        assert!(!plain.notices.concat().contains(dropped), "{second}");
+    }
+}
+
+#[test]
+fn an_input_may_be_added_renamed_or_temporary() {
+    let old = [("docker-compose.yml", JOBS.1), ("/job/1.env", "")];
+    let mut shop = Shop::new();
+    shop.deploy("-f docker-compose.yml --env-file /job/1.env --profile jobs", &old);
+
+    let new = [JOBS, PROD, ("/job/2.env", "")];
+    assert_eq!(shop.deploy("--env-file /job/2.env --profile *", &new), "");
+    assert_eq!(shop.deploy("-f compose.yaml -f prod.yaml", &new), "");
+}
+
+#[test]
+fn an_override_file_needs_one_choice() {
+    let files = [MAIN, OVERRIDE];
+    for (choice, services) in [("-f compose.yaml", "web"), ("-f compose.yaml -f compose.override.yaml", "debug web")] {
+        let mut shop = Shop::new();
+        assert!(shop.refusal("", &files).contains(choice));
+        shop.deploy("", &[MAIN]);
+        assert!(shop.refusal("", &files).contains(choice));
+
+        shop.deploy(choice, &files);
+        assert_eq!((shop.deploy("", &files), shop.services()), (String::new(), services.to_owned()));
+    }
+}
+
+#[test]
+fn a_local_list_of_files_does_not_redirect_a_project_with_stored_variables() {
+    let line = "COMPOSE_FILE=compose.yaml:prod.yaml";
+    for (has_variables, services) in [(true, "web"), (false, "cache web")] {
+        let mut shop = Shop::new();
+        if has_variables {
+            shop.set("MODE", Some("stored"));
+            assert!(shop.refusal(line, &[MAIN, PROD]).contains("COMPOSE_FILE"));
+        }
+
+        shop.deploy("", &[MAIN]);
+        shop.deploy(line, &[MAIN, PROD]);
+        assert_eq!(shop.services(), services);
+    }
+}
+
+#[test]
+fn a_rollback_returns_to_the_files_of_its_target() {
+    let mut shop = Shop::new();
+    shop.deploy("-f compose.yaml -f prod.yaml", &[MAIN, PROD]);
+    shop.deploy("-f compose.yaml", &[MAIN, PROD]);
+    assert_eq!(shop.services(), "web");
+
+    shop.roll_back(None);
+    assert_eq!((shop.deploy("", &[MAIN, PROD]), shop.services()), (String::new(), "cache web".to_owned()));
+}
+
+#[test]
+fn a_service_is_pruned_when_it_leaves_the_file_but_not_with_its_profile() {
+    let mut shop = Shop::new();
+    shop.deploy("--profile jobs", &[JOBS]);
+    for line in ["--profile ''", "--prune"] {
+        shop.deploy(line, &[JOBS]);
+        assert_eq!(shop.services(), "web worker", "{line}");
+    }
+
+    shop.deploy("", &[MAIN]);
+    assert_eq!(shop.services(), "web");
+}
+
+#[test]
+fn the_services_of_unrelated_files_and_earlier_orphans_need_the_flag() {
+    let other = [("compose.yaml", "services: {blog: {image: blog}}")];
+    let mut shop = Shop::new();
+    shop.deploy("", &[MAIN]);
+    for _ in 0..2 {
+        shop.deploy("", &other);
+        assert_eq!(shop.services(), "blog web");
+    }
+
+    shop.deploy("--prune", &other);
+    assert_eq!(shop.services(), "blog");
+}
+
+#[test]
+fn only_a_new_warning_is_not_marked_as_repeated() {
+    let new_warnings = |shop: &Shop, text: &str| {
+        let plan = shop.plan("", &[("compose.yaml", text)]).unwrap();
+        assert!(!plan.warnings.is_empty());
+        plan.warnings.iter().filter(|warning| !plan.repeated_warnings.contains(*warning)).count()
+    };
+    let web = "services:\n  web: {image: web, volumes: ['/srv:/srv']}\n";
+
+    let mut shop = Shop::new();
+    assert_eq!(new_warnings(&shop, web), 1);
+    shop.deploy("", &[("compose.yaml", web)]);
+    assert_eq!(new_warnings(&shop, &format!("# moved\n{web}")), 0);
+    assert_eq!(new_warnings(&shop, &format!("{web}  db: {{image: db, volumes: ['/srv:/srv']}}")), 2);
+}
