@@ -44,8 +44,8 @@ def seeds(context: Context) -> Result:
 
 def stories(context: Context) -> Result:
     released = context.suite("released", "copepod") / "copepod"
-    if not shutil.which("weed"):
-        raise NotRun("ordinary days need `weed` from conda-forge's seaweedfs in PATH")
+    if not all(map(shutil.which, ("weed", "kubectl", "helm"))):
+        raise NotRun("ordinary days need `kubectl`, `helm`, and `weed` from conda-forge's seaweedfs in PATH")
 
     first = secrets.randbelow(1 << 32)
     flags = ["--from", str(first), "--seeds", str(STORIES), "--jobs", "4", "--logs", str(context.work)]

@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 
 from qualification.stories.application import write_manifests
-from qualification.stories.days import customers, images, ledger_activities, office, rules
+from qualification.stories.days import customers, images, ledger_activities, ledger_safety, office, rules
 from qualification.stories.days.ledger import EXPORTS, LEDGER, export_job
 from qualification.stories.days.shop import (
     FIRST_VERSION,
@@ -349,6 +349,12 @@ ACTIVITIES: dict[str, Callable[[Team, Random], None]] = {
     "change-configuration": ledger_activities.change_configuration,
     "move-tag": ledger_activities.move_tag,
     "remove-pin": ledger_activities.remove_pin,
+    "add-replica": ledger_safety.add_replica,
+    "edit-manifest": ledger_safety.edit_manifest,
+    "restart": ledger_safety.restart,
+    "use-helm": ledger_safety.use_helm,
+    "delete-and-apply": ledger_safety.delete_and_apply,
+    "delete-namespace": ledger_safety.delete_namespace,
     "forget-access-rule": office.forget_access_rule,
     "back-up": back_up,
     "restore-into-staging": restore_into_staging,

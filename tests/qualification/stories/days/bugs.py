@@ -52,10 +52,25 @@ PLANTED_BUGS = (
         # A second pod runs for a while, as in a rolling update.
         """
         if again apply; then
+            ledger annotate pvc ledger copepod.io/shared=true
             ledger scale deployment/ledger --replicas 2 && ledger rollout status deployment/ledger && sleep 10
             ledger scale deployment/ledger --replicas 1
         fi
         """,
+    ),
+    planted(
+        "second-replica-starts",
+        rules.ROWS,
+        "two servers use the ledger's volume at once",
+        ["add-replica"],
+        "if again scale; then ledger annotate pvc ledger copepod.io/shared=true; fi",
+    ),
+    planted(
+        "deletion-takes-volume",
+        rules.ROWS,
+        "rows are missing in the ledger",
+        ["delete-and-apply"],
+        'if again delete; then "$REAL" "$@" && ledger delete pvc ledger; exit; fi',
     ),
     planted(
         "reboot-repeats-job",

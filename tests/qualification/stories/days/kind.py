@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
-from qualification.lab import Lab
+from qualification.lab import Failure, Lab
 from qualification.stories import clients
 from qualification.stories.days import rules, shop
 from qualification.stories.days.activities import ACTIVITIES, open_shop
@@ -49,9 +49,12 @@ def draw(seed: int, length: int, has_release: bool) -> Story:
 
 def tell(story: Story, setting: Setting) -> Verdict:
     find_seaweedfs()
+    if not (shutil.which("kubectl") and shutil.which("helm")):
+        raise Failure("ordinary days need `kubectl` and `helm` in PATH")
+
     lab = Lab(setting.programs.tested, setting.lab)
     # The caller's own settings must not redirect the backups or the commits, or reconfigure SeaweedFS.
-    ignored = ("AWS_", "GIT_", "WEED_")
+    ignored = ("AWS_", "GIT_", "HELM_", "WEED_")
     environment = {name: value for name, value in lab.environment.items() if not name.startswith(ignored)}
     environment |= {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_SYSTEM": os.devnull}
     shell = Shell(environment, setting.directory / "commands.sh")

@@ -18,15 +18,18 @@ LEDGER_IMAGE = f"{REGISTRY}/{LEDGER}:latest"
 EXPORT_SECONDS = 20
 
 
-def ledger_files(log_level: str) -> dict[str, list[Document]]:
+def ledger_files(log_level: str, variables: dict[str, str] | None = None) -> dict[str, list[Document]]:
+    """`log_level` is in a ConfigMap, and `variables` are in the pod template."""
     labels = {"app": LEDGER}
-    container = {
+    container: Document = {
         "name": LEDGER,
         "image": LEDGER_IMAGE,
         "command": ["ledger"],
         "envFrom": [{"configMapRef": {"name": "settings"}}],
         "volumeMounts": [{"name": "data", "mountPath": "/data"}],
     }
+    if variables:
+        container["env"] = [{"name": name, "value": value} for name, value in variables.items()]
     pod = {
         "securityContext": {"runAsUser": 999, "runAsGroup": 999},
         "containers": [container],

@@ -32,6 +32,8 @@ KEPT_ROWS = Check(ROWS, "rows that production had to keep")
 RESTORED_ROWS = Check(ROWS, "rows that a restore into staging had to contain")
 LEDGER_ROWS = Check(ROWS, "rows that the ledger had to keep")
 LEDGER_HANDOVERS = Check(ROWS, "replacements of the ledger's server that could not overlap")
+SECOND_PODS = Check(ROWS, "second pods of the ledger that could not start")
+DELETIONS = Check(ROWS, "deletions after which the ledger had to have its rows")
 JOB_RUNS = Check(JOBS, "jobs that could run only once")
 RUNNING_JOBS = Check(JOBS, "jobs that were running on a node when its drain or reboot began")
 HANDOVERS = Check(JOBS, "replacements of a scheduler that could not overlap")
@@ -48,6 +50,8 @@ CHECKS = (
     RESTORED_ROWS,
     LEDGER_ROWS,
     LEDGER_HANDOVERS,
+    SECOND_PODS,
+    DELETIONS,
     JOB_RUNS,
     RUNNING_JOBS,
     HANDOVERS,

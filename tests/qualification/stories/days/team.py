@@ -3,7 +3,7 @@
 import itertools
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -64,16 +64,32 @@ class Team:
     def kubeconfig(self, user: str) -> Path:
         return self.files / f"{user}.kubeconfig"
 
+    @property
+    def server(self) -> str:
+        return f"https://{self.site.servers()[0].endpoint}"
+
     def command(self, user: str, *arguments: str | Path) -> list[str | Path]:
-        server = f"https://{self.site.servers()[0].endpoint}"
-        return [self.setting.programs.tested, "--kubeconfig", self.kubeconfig(user), "--server", server, *arguments]
+        connection = ("--kubeconfig", self.kubeconfig(user), "--server", self.server)
+        return [self.setting.programs.tested, *connection, *arguments]
 
     def run(self, user: str, *arguments: str | Path, is_quiet: bool = False) -> Outcome:
         """Runs a command of Copepod, which must succeed at the first attempt. A quiet one is not written down."""
-        home = {"HOME": str(self.files / user)}
         execute = self.shell.ask if is_quiet else self.shell.run
-        outcome = execute(self.command(user, *arguments), home, COMMAND_SECONDS)
+        outcome = execute(self.command(user, *arguments), {"HOME": str(self.files / user)}, COMMAND_SECONDS)
+        return self.require(outcome, arguments)
 
+    def kubectl(self, *arguments: str) -> None:
+        self.run_tool("kubectl", "--server", arguments)
+
+    def helm(self, *arguments: str) -> None:
+        self.run_tool("helm", "--kube-apiserver", arguments)
+
+    def run_tool(self, tool: str, server_flag: str, arguments: Sequence[str]) -> None:
+        """Runs another Kubernetes client as the administrator. It must succeed too."""
+        command: list[str | Path] = [tool, "--kubeconfig", self.kubeconfig(ADA), server_flag, self.server, *arguments]
+        self.require(self.shell.run(command, {"HOME": str(self.files / ADA)}, COMMAND_SECONDS), (tool, *arguments))
+
+    def require(self, outcome: Outcome, arguments: Sequence[str | Path]) -> Outcome:
         line = shlex.join(map(str, arguments))
         self.shell.tally.count_command(line, None if outcome.ok else outcome.errors)
         self.shell.tally.exercise(rules.OWED_COMMANDS)
