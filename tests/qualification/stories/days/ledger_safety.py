@@ -26,8 +26,8 @@ def add_replica(team: Team, dice: Random) -> None:
     for command in (("scale", f"{LEDGER}=2"), ("apply", "-f", str(pair))):
         team.shell.run(team.command(ADA, *command, *IN_LEDGER), {"HOME": str(team.files / ADA)}, COMMAND_SECONDS)
 
-    for command in (("scale", DEPLOYMENT, "--replicas=2"), ("autoscale", DEPLOYMENT, "--min=2", "--max=3")):
-        team.kubectl(*command, *IN_LEDGER)
+    for request in (("scale", DEPLOYMENT, "--replicas=2"), ("autoscale", DEPLOYMENT, "--min=2", "--max=3")):
+        team.kubectl(*request, *IN_LEDGER)
         team.expect(rules.COMMANDS, "the ledger gets no second pod", lambda: len(pod_names(team)) == 2)
         time.sleep(OVERLAP_SECONDS)
         team.shell.tally.exercise(rules.SECOND_PODS)
