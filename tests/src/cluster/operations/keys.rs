@@ -96,7 +96,8 @@ fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
     run(&format!("backup {backup} --password-file {password}"));
     assert!(!String::from_utf8_lossy(&fs::read(&backup).unwrap()).contains("PRIVATE KEY"));
     assert!(cluster.fails(&["backup", "verify", &backup]).contains("is encrypted"));
-    run(&format!("restore {backup} --password-file {password} --data-dir {restored} {itself}"));
+    let running = ["s1", "s2", "s3"].map(|server| format!("--accept still-runs:server/{server}")).join(" ");
+    run(&format!("restore {backup} --password-file {password} --data-dir {restored} {itself} {running}"));
     assert_no_secret_in(&restored);
 }
 
