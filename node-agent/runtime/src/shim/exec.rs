@@ -134,7 +134,7 @@ impl OciProcess {
     pub fn run(&self, builder: ContainerBuilder) -> Result<nix::unistd::Pid, String> {
         let tenant = builder.as_tenant().with_process(Some(&self.path)).with_detach(true);
         let tenant = tenant.with_sub_cgroup(self.sub_cgroup.clone());
-        let (pid, _) = keep_oom_score(|| tenant.build()).map_err(|error| error_chain(&error))?;
+        let (pid, _) = keep_oom_score(|| tenant.build()).map_err(|error| error_chain(&error).trim_end().to_owned())?;
         Ok(pid)
     }
 }

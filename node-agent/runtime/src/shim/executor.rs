@@ -10,7 +10,7 @@ use libcontainer::{
     capabilities,
     oci_spec::runtime::Spec,
     syscall::syscall::create_syscall,
-    workload::{Executor, ExecutorError, ExecutorValidationError, default::DefaultExecutor},
+    workload::{Executor, ExecutorError, ExecutorValidationError},
 };
 use nix::{
     sched::{CloneFlags, setns},
@@ -84,10 +84,15 @@ impl Executor for ConfinedExecutor {
             all.map_err(|error| failed("switching to the pod's user", &error))?;
         }
         self.confinement.apply().map_err(|error| ExecutorError::Other(error.to_string()))?;
-        Err(ExecutorError::Other(program::execute(spec)))
+
+        // libcontainer reads this message three bytes at a time, and would fill its last piece with earlier bytes.
+        let failure = program::execute(spec);
+        let padding = " ".repeat(failure.len().next_multiple_of(3) - failure.len());
+        Err(ExecutorError::Other(failure + &padding))
     }
 
-    fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        DefaultExecutor {}.validate(spec)
+    /// Only the kernel knows whether the user may run the program. libcontainer's check requires that everybody may.
+    fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
+        Ok(())
     }
 }
