@@ -20,6 +20,8 @@ pub fn write_backup_file<T>(
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
 ) -> io::Result<T> {
     let Some(password) = password else { return write(out) };
+    password::check_new(password)?;
+
     let salt: [u8; 16] = rand::random();
     out.write_all(&[ENCRYPTED_BEGINNING, &salt[..]].concat())?;
     let mut encrypted = EncryptingWriter::new(out, PieceCipher::from_password(password, &salt, ITERATIONS))?;

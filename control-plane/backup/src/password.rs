@@ -3,7 +3,19 @@
 //! Whitespace may follow it. A byte order mark may precede it: stored files, repositories and schedules have passwords
 //! that include the mark of their password file, which the client removes when it reads that file.
 
+use std::io;
+
 const MARK: char = '\u{feff}';
+
+/// Refuses a password for new keys if nobody could type it. Existing backups with such a password still open.
+pub(crate) fn check_new(password: &str) -> io::Result<()> {
+    if password.contains('\0') {
+        let why =
+            "the new password contains a NUL character, so its file is probably in UTF-16; save the file as UTF-8";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+    }
+    Ok(())
+}
 
 /// Returns the spellings to try. The exact one comes first, because each attempt derives a key, which is slow.
 pub(crate) fn spellings(password: &str) -> Vec<String> {
@@ -45,6 +57,33 @@ mod tests {
             let read = decrypt_backup_file(Box::new(source), given).and_then(io::read_to_string);
             assert_eq!(read.is_ok_and(|read| read == "state"), opens, "{stored:?}, {given:?}");
         }
+    }
+
+    #[test]
+    fn a_new_password_cannot_contain_a_nul() {
+        let utf16 = "p\0w\0";
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(DirectoryStore(directory.path().to_owned()));
+
+        let mut file = Vec::new();
+        let refusals = [
+            write_backup_file(&mut file, Some(utf16), |_| Ok(())).err(),
+            BackupRepository::open_or_create(store.clone(), Some(utf16)).err(),
+            BackupRepository::open_or_create(store, Some("pw")).unwrap().change_password(utf16).err(),
+        ];
+        assert_eq!(refusals.map(|refusal| refusal.unwrap().kind()), [io::ErrorKind::InvalidInput; 3]);
+        assert!(file.is_empty());
+    }
+
+    /// HMAC pads its key with zeros, so this opens what "p" has encrypted, unless the NUL is refused.
+    #[test]
+    fn a_password_with_a_nul_still_opens_its_backups() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Arc::new(DirectoryStore(directory.path().to_owned()));
+        BackupRepository::open_or_create(store.clone(), Some("p")).unwrap();
+
+        let repository = BackupRepository::open_or_create(store, Some("p\0")).unwrap();
+        repository.change_password("new").unwrap();
     }
 
     #[test]

@@ -113,6 +113,7 @@ impl RepositoryKeys {
 
         let mut encryption = None;
         if let Some(password) = password {
+            password::check_new(password)?;
             let salt: [u8; 16] = rand::random();
             let secret = PieceCipher::secret_of_password(password, &salt, ITERATIONS);
             let proof = PieceCipher::from_secret(&secret).seal(name.as_bytes(), secrets.concat())?;
