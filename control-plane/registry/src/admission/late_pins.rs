@@ -1,5 +1,8 @@
 //! Gives new pods the pins of their templates and workloads, and removes pins where kubectl's user expects a tag to be
 //! pulled.
+//!
+//! A CronJob that always pulls has no pin. If it shares its tag with another workload, each of its pods gets the pin that
+//! the live release has for that tag. It therefore changes its code after a migration, and returns with a rollback.
 
 use std::borrow::Cow;
 
@@ -8,8 +11,12 @@ use copepod_api::{
     compose::pod_template,
     images,
     json::{at, each, find_mut, list_at, remove, set_field, text_at},
+    log_search::CRON_JOB_ANNOTATION,
     pod::{CONTAINER_LISTS, pull_policy::follows_tag},
+    projects::ObjectOwner,
     pulled_images::{self, LATE_PIN_PREFIX, RESOLVED_AT, RESTARTED_AT},
+    pushed_images::complete_name,
+    releases::{RELEASE_OF, RELEASES, Release, ReleaseHistory},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, STATEFUL_SETS},
     template_pins::{self, inlined, running_image},
 };
@@ -60,7 +67,45 @@ fn inherit(view: &View, namespace: &str, pod: &mut Value) -> Option<()> {
             });
         }
     }
+
+    // The Job of `copepod run` has no owner.
+    let annotated = at(pod, "metadata.annotations").get(CRON_JOB_ANNOTATION).and_then(Value::as_str);
+    let cron_job = above.or_else(|| workload(view, namespace, "CronJob", annotated?));
+    share_release_pins(view, cron_job.filter(|it| it.key.resource == CRON_JOBS)?, pod)
+}
+
+/// Pins the tags that a CronJob follows, if the live release of its project has pinned them for another workload.
+fn share_release_pins(view: &View, cron_job: &Object, pod: &mut Value) -> Option<()> {
+    let following = images::containers(cron_job.value()).filter(|it| follows_tag(&cron_job.key.resource, it));
+    let tags: Vec<&str> = following.map(|container| text_at(container, "image")).collect();
+    let project = ObjectOwner::of(cron_job).filter(|_| !tags.is_empty())?.project();
+
+    let releases = view.objects(&RELEASES, Some(cron_job.key.namespace()));
+    let own = releases.filter(|release| release.meta.labels.get(RELEASE_OF) == Some(project.as_str()));
+    let history = ReleaseHistory::new(own.filter_map(|object| Release::of(object)).collect());
+    let live = history.live()?;
+
+    images::change_images(pod.get_mut("spec"), |_, image| {
+        let digest = shared_digest(live, &cron_job.key, image).filter(|_| tags.contains(&image))?;
+        pulled_images::pinned(image, digest)
+    });
     Some(())
+}
+
+/// Returns the digest that the other workloads of a release run under a tag.
+fn shared_digest<'a>(release: &'a Release, cron_job: &Key, tag: &str) -> Option<&'a str> {
+    let name = complete_name(tag)?;
+    let mut others: Vec<_> =
+        release.spec.objects.iter().filter(|it| it.key(cron_job.namespace()) != *cron_job).collect();
+
+    // A Job cannot change, and a workload that has left the files keeps its pin, so either may have an older digest.
+    others.sort_by_key(|other| (!release.spec.watches(other), other.resource() == JOBS));
+
+    others.into_iter().flat_map(|other| &other.images).find_map(|reference| {
+        let late = || Some((reference.as_str(), release.status.digests.get(reference)?.as_str()));
+        let (image, digest) = pulled_images::unpinned(reference).or_else(late)?;
+        (complete_name(image)? == name).then_some(digest)
+    })
 }
 
 fn workload<'a>(view: &'a View, namespace: &str, kind: &str, name: &str) -> Option<&'a Object> {
