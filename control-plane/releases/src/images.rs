@@ -11,7 +11,7 @@ use copepod_api::{
     Key, Object, Resource,
     images::change_images,
     pulled_images,
-    pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
+    pushed_images::{self, PIN_OF, PUSHED_FROM, PUSHED_IMAGES, PushedImage},
     releases::{RELEASES, Release, ReleaseHistory, ReleaseSpec},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
     template_pins,
@@ -90,16 +90,29 @@ pub fn pushed_source(view: &View, namespace: &str, reference: &str) -> Option<Ar
     view.objects(&PUSHED_IMAGES, Some(namespace)).find(|it| is_of_tag(it) && has_content(it)).cloned()
 }
 
-/// Returns `ReleaseSpec::image_commit`. A release without a build inherits it from the last one that had its images.
-pub fn inherited_commit(history: &ReleaseHistory, spec: &ReleaseSpec) -> Option<String> {
+/// Returns `ReleaseSpec::image_commit`. A release without a build inherits it from the last one that had its images, or
+/// else from the `image push` of those that are new.
+pub fn inherited_commit(view: &View, namespace: &str, history: &ReleaseHistory, spec: &ReleaseSpec) -> Option<String> {
     let pins: Vec<&str> = spec.images().filter(|image| pushed_images::unpinned(image).is_some()).collect();
     if pins.is_empty() || !spec.builds.is_empty() {
         return None;
     }
 
-    let has_all = |earlier: &ReleaseSpec| pins.iter().all(|pin| earlier.images().any(|image| image == *pin));
-    let commit = history.all().iter().find(|release| has_all(&release.spec))?.spec.code_commit();
+    let has = |release: &Release, pin: &str| release.spec.images().any(|image| image == pin);
+    let commit = match history.all().iter().find(|release| pins.iter().all(|pin| has(release, pin))) {
+        Some(earlier) => earlier.spec.code_commit(),
+        None => {
+            let new = pins.iter().filter(|pin| !history.live().is_some_and(|live| has(live, pin)));
+            new.filter_map(|pin| commit_of_push(view, namespace, pin)).min_by_key(|commit| commit.is_empty())?
+        }
+    };
     (commit != spec.commit).then(|| commit.to_owned())
+}
+
+fn commit_of_push<'a>(view: &'a View, namespace: &str, pin: &str) -> Option<&'a str> {
+    let (image, manifest) = pushed_images::unpinned(pin)?;
+    let tag = view.object(&pushed_images::key_of(namespace, image)?)?;
+    tag.meta.annotations.get(PUSHED_FROM)?.strip_prefix(manifest)?.strip_prefix(':')
 }
 
 /// Whether this is a pinned reference for which no node keeps an image.

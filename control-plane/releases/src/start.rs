@@ -62,7 +62,7 @@ impl ReleaseDraft {
         }
         self.spec.number = self.history.next_number();
         self.spec.title = crate::title::choose(view, &self);
-        self.spec.image_commit = images::inherited_commit(&self.history, &self.spec);
+        self.spec.image_commit = images::inherited_commit(view, &self.namespace, &self.history, &self.spec);
         let mut recorder = records::Recorder::new(view, &self.namespace, &self.history);
         if !changed.is_empty()
             && self.history.newest().is_none()

@@ -50,6 +50,9 @@ use crate::{
 /// How many images a namespace may have. Each node that keeps one is told of it.
 const IMAGES_MAX: usize = 200;
 
+/// A Git commit has up to 64 digits and a suffix.
+const COMMIT_BYTES_MAX: usize = 80;
+
 /// How long a node may take to write a chunk or verify an image: then it hashes gigabytes.
 const WRITE_MAX: Duration = Duration::from_secs(540);
 
@@ -160,6 +163,12 @@ impl Call<'_> {
         {
             annotations.insert(pushed_images::PIN_OF.to_owned(), json!(tag.name()));
             annotations.insert(pushed_images::BUILT_AT.to_owned(), json!(Timestamp::now().to_string()));
+        }
+        if let Some(commit) = self.query.all("commit").next() {
+            if commit.len() > COMMIT_BYTES_MAX {
+                return Err(Status::bad_request(format!("commit: longer than {COMMIT_BYTES_MAX} bytes")));
+            }
+            annotations.insert(pushed_images::PUSHED_FROM.to_owned(), json!(format!("{manifest}:{commit}")));
         }
 
         let is_named = pushed_images::key_of(self.key.namespace(), &image).is_some_and(|key| key == self.key);

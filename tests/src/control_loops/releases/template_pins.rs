@@ -242,6 +242,70 @@ fn a_cron_job_is_pinned_unless_it_always_pulls() {
 }
 
 #[test]
+fn a_cron_job_that_shares_its_tag_runs_the_image_of_the_live_release() {
+    let labels = json!({PROJECT_LABEL: "shop"});
+    let containers = json!([{"name": "c", "image": "shop:latest"}, {"name": "tool", "image": "tool"}]);
+    let job = json!({"spec": {"template": {"spec": {"restartPolicy": "Never", "containers": containers}}}});
+    let spec = json!({"schedule": "* * * * *", "jobTemplate": job});
+    let cron_job = apply::<CronJob>("report", json!({"metadata": {"labels": labels}, "spec": spec}));
+    let project = |version: char| {
+        let web = deployment("web", "shop", &format!("migrate={COMPLETED}"));
+        let settings = apply::<ConfigMap>("settings", json!({"data": {"v": "1"}}));
+        let migration = migration_job(&format!("migrate-{version}"), "shop");
+        vec![settings, migration, deployment("db", "db:1", ""), web, cron_job.clone()]
+    };
+
+    let assert_next_run = |cluster: &mut Cluster, version: char| {
+        cluster.wait(60);
+        cluster.wait(2);
+        let runs = cluster.view.objects(&PODS, None).filter(|pod| pod.key.name().starts_with("report-"));
+        let containers = &runs.max_by_key(|pod| pod.key.clone()).unwrap().value()["spec"]["containers"];
+        assert_eq!(containers[0]["image"], pulled_images::pinned("shop:latest", &digest(version)).unwrap());
+        assert_eq!(containers[1]["image"], "tool");
+    };
+
+    let mut cluster = cluster();
+    release(&mut cluster, Some('1'), project('1'));
+    cluster.migration_exits(0);
+    assert_next_run(&mut cluster, '1');
+
+    release(&mut cluster, Some('2'), project('2'));
+    assert_next_run(&mut cluster, '1');
+    cluster.migration_exits(0);
+    assert_next_run(&mut cluster, '2');
+
+    cluster.roll_back();
+    assert_next_run(&mut cluster, '1');
+    assert!(!template_pins::is_annotated(pod_template(&stored(&cluster, &cron_job))));
+}
+
+#[test]
+fn a_release_has_the_commit_at_which_its_image_was_pushed() {
+    let image = "docker.io/library/shop:latest";
+    let name = pushed_images::key_of("default", image).unwrap().name().to_owned();
+
+    // The last record is about an image that the tag had earlier.
+    for (recorded, commit, expected) in [('1', "aaaa", "aaaa"), ('1', "", ""), ('9', "aaaa", "bbbb")] {
+        let mut cluster = cluster();
+        let annotations = json!({pushed_images::PUSHED_FROM: format!("{}:{commit}", digest(recorded))});
+        let object = json!({
+            "apiVersion": "copepod.io/v1", "kind": "PushedImage", "metadata": {"name": name, "annotations": annotations},
+            "spec": {"image": image, "manifest": digest('1')},
+        });
+        let mut push = Request::of::<Pod>(&Cluster::admin(), "default", &name, "", RequestAction::Create { object });
+        push.target.resource = pushed_images::PUSHED_IMAGES;
+        cluster.submit(&[push]);
+
+        let (namespace, project) = ("default".to_owned(), "shop".to_owned());
+        let order = ReleaseOrder { namespace, project, commit: "bbbb".into(), ..Default::default() };
+        let requests = vec![apply::<Deployment>("db", long_running())];
+        cluster.begin(ReleaseDraft::of_apply(&cluster.view, order, requests).unwrap()).unwrap();
+
+        assert_eq!(cluster.history().live().unwrap().spec.code_commit(), expected);
+    }
+}
+
+#[test]
 fn the_pins_of_a_deleted_project_last_as_long_as_its_claims() {
     let storage = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let claim = apply::<PersistentVolumeClaim>("data", json!({"spec": storage}));

@@ -39,6 +39,8 @@ pub struct ImagePush<'a> {
     client: &'a Client,
     namespace: &'a str,
     pub staging: ImageStaging,
+    /// The commit that `image push` runs at, which is empty outside Git. The release of a build has its own.
+    pub git_commit: Option<String>,
     /// What the receiving node had at the last request.
     receiver: PushReceiver,
     sender: PieceSender,
@@ -56,7 +58,8 @@ impl<'a> ImagePush<'a> {
         let architecture = architecture.or(receiver.architecture.as_deref()).unwrap_or(std::env::consts::ARCH);
         let staging = ImageStaging::create(architecture)?;
 
-        let mut push = ImagePush { client, namespace, staging, receiver, sender: PieceSender::default() };
+        let mut push =
+            ImagePush { client, namespace, staging, git_commit: None, receiver, sender: PieceSender::default() };
         push.note_pieces();
         Ok(push)
     }
@@ -181,7 +184,7 @@ impl<'a> ImagePush<'a> {
         let pieced = self.sender.send_blobs(upload, &missing).await?;
 
         progress.enter(PushStage::Verifying);
-        upload.commit(target, &image.manifest.to_string(), &pieced).await
+        upload.commit(target, &image.manifest.to_string(), &pieced, self.git_commit.as_deref()).await
     }
 
     fn note_pieces(&mut self) {
@@ -196,7 +199,7 @@ impl<'a> ImagePush<'a> {
 /// Moves a tag to the image that was pushed as this pin.
 pub async fn move_tag(client: &Client, namespace: &str, pin: &str) -> CliResult {
     let Some((image, manifest)) = pushed_images::unpinned(pin) else { return Ok(()) };
-    ImageUpload::of(client, namespace, image)?.commit(image, manifest, &[]).await.map(drop)
+    ImageUpload::of(client, namespace, image)?.commit(image, manifest, &[], None).await.map(drop)
 }
 
 /// The manifest, the configuration and the layers of an image, each with its file unless the export has skipped it.

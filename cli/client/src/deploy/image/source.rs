@@ -8,6 +8,7 @@ use copepod_oci::{BlobStore, Reference, StoredImage};
 use super::{detached, engine::ImageEngine, push::ImagePush, upload::interrupted};
 use crate::{
     connection::Client,
+    deploy::git,
     error::{CliError, CliResult, ErrorContext},
     os::stop_on_signal,
 };
@@ -50,6 +51,7 @@ pub async fn push_all(
         // The name in a file is not known yet, but rights and the architecture are better known before it is read.
         let guess = wanted.name.as_deref().unwrap_or(&wanted.image);
         let mut push = ImagePush::begin(client, namespace, guess, wanted.arch.as_deref()).await?;
+        push.git_commit = Some(git::commit(Path::new(".")));
 
         if wanted.from.is_none() && is_file(&wanted.image) {
             push_file(&mut push, &wanted).await

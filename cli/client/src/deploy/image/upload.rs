@@ -93,9 +93,17 @@ impl<'a> ImageUpload<'a> {
         Ok(self.request(Method::PUT, &query, chunk).await?["offset"].as_u64())
     }
 
-    /// Has the node join the pieces and verify the image, which the name means from then on.
-    pub async fn commit(&self, image: &str, manifest: &str, pieced: &[PiecedBlob]) -> CliResult<CommittedImage> {
-        let query = format!("?image={}&manifest={manifest}", image.replace('[', "%5B").replace(']', "%5D"));
+    /// Has the node join the pieces and verify the image, which the name means from then on. The server records
+    /// `git_commit` for releases.
+    pub async fn commit(
+        &self,
+        image: &str,
+        manifest: &str,
+        pieced: &[PiecedBlob],
+        git_commit: Option<&str>,
+    ) -> CliResult<CommittedImage> {
+        let mut query = format!("?image={}&manifest={manifest}", image.replace('[', "%5B").replace(']', "%5D"));
+        query.extend(git_commit.map(|commit| format!("&commit={commit}")));
         let body = if pieced.is_empty() { Bytes::new() } else { json!(pieced).to_string().into() };
         let response = self.request(Method::POST, &query, body).await?;
         serde_json::from_value(response).context("the server's response to a push")
