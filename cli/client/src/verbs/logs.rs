@@ -18,13 +18,13 @@ use std::{
 use clap::Args;
 use copepod_api::{compose::PROJECT_LABEL, log_search::compile_pattern};
 use copepod_project::identity::ProjectUse;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
 use kube_core::subresource::LogParams;
 use regex::bytes::Regex;
 
 use crate::{
     cluster::targets::{self, pods::PodSelection},
-    connection::{Client, ResponseReader},
+    connection::{Client, ResponseReader, rest_mapper::built_in_named},
     deploy,
     error::{CliError, CliResult, FailureCause},
     flags::{
@@ -105,6 +105,13 @@ impl Logs {
         self.prefix.unwrap_or_else(|| self.asks_for_all() || self.pod().is_none() && std::io::stdout().is_terminal())
     }
 
+    /// Returns whether the argument is a bare name, a CronJob, or absent.
+    fn is_unknown_to_kubectl(&self) -> bool {
+        let is_cron_job = |of: &str| built_in_named(of).is_some_and(|kind| kind.plural == "cronjobs");
+        let typed = self.what.as_deref().and_then(|what| what.split_once('/'));
+        self.labels.is_none() && typed.is_none_or(|(of, _)| is_cron_job(of) && !self.follow)
+    }
+
     /// Returns whether deleted pods and previous runs are wanted. In a command line that kubectl accepts, `--since`
     /// only shortens the current logs.
     fn looks_back(&self) -> bool {
@@ -159,7 +166,7 @@ pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult 
         return Err(CliError::new("--since must be at least 1s"));
     }
 
-    logs.is_of_services = logs.labels.is_none() && !logs.what.as_ref().is_some_and(|what| what.contains('/'));
+    logs.is_of_services = logs.is_unknown_to_kubectl();
     resolve_others(&mut logs, client, namespace).await?;
     if logs.what.is_none() && logs.labels.is_none() {
         logs.labels = Some(project_selector(client, namespace).await?);
@@ -173,6 +180,7 @@ pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult 
         logs.what = Some(format!("pod/{pod}"));
     }
 
+    let typed = logs.what.clone().unwrap_or_default();
     let mut unknown = resolve_name(&mut logs, client, namespace).await?;
     let mut selector = logs.labels.clone();
     if unknown.is_some() && (logs.is_search() || logs.gone) {
@@ -185,6 +193,9 @@ pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult 
     }
 
     let what = logs.what.clone().unwrap_or_default();
+    if let Some(job) = what.strip_prefix("job/").filter(|_| logs.is_of_services && logs.looks_back() && !logs.follow) {
+        selector = selectors::of_all_runs(&client.api::<Job>(namespace).get(job).await??, &typed);
+    }
     let selection = match &selector {
         Some(labels) => PodSelection::labelled(labels),
         None => PodSelection::of(&what, client, namespace).await?,
@@ -354,7 +365,10 @@ mod tests {
         for line in ["deploy/x --since 5m --gone", "deploy/x --since 5m --grep a", "-l a=b --since 5m --until 1m"] {
             assert!(parse(line).is_search(), "{line}");
         }
-        assert!(Logs { is_of_services: true, ..parse("x --since 5m") }.is_search());
+        for (what, is_search) in [("x", true), ("cronjob/x", true), ("cj/x", true), ("job/x", false)] {
+            let logs = parse(&format!("{what} --since 5m"));
+            assert_eq!(Logs { is_of_services: logs.is_unknown_to_kubectl(), ..logs }.is_search(), is_search, "{what}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
     output::text,
 };
 
-const JOB_NAME: &str = "batch.kubernetes.io/job-name";
+pub const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 
 /// The pods of an object.
 pub struct PodSelection {

@@ -1,9 +1,9 @@
-//! Makes label selectors for the pods of several services, and for those of a workload that was deleted.
+//! Makes label selectors for the pods of several services, of all runs of a Job, and of a workload that was deleted.
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    compose::SERVICE_LABEL,
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
     json::{at, list_at, map_at, text_at},
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -14,6 +14,7 @@ use crate::{
     cluster::targets::{
         self,
         names::{service_label, shared_services},
+        pods::JOB_NAME,
     },
     connection::Client,
     error::{CliError, CliResult},
@@ -50,6 +51,18 @@ pub async fn of_services(names: &[String], client: &Client, namespace: &str) -> 
 
     omitted.retain(|other| names.iter().all(|name| service_label(name) != *other));
     Ok((format!("{SERVICE_LABEL} in ({})", services.join(",")), omitted))
+}
+
+/// Returns a selector that also matches the Jobs that this one has replaced: those of its Compose service if that is
+/// what was `typed`, and otherwise those of its name.
+pub fn of_all_runs(job: &Value, typed: &str) -> Option<String> {
+    let labels = at(job, "spec.template.metadata.labels");
+    let term = |key: &str| Some(format!("{key}={}", labels.get(key)?.as_str()?));
+
+    if labels.get(SERVICE_LABEL).is_some_and(|service| *service == service_label(typed)) {
+        return Some(format!("{},{}", term(PROJECT_LABEL)?, term(SERVICE_LABEL)?));
+    }
+    term(JOB_NAME)
 }
 
 /// Returns `None` if the history has no pod of such a workload, or has a pod of that name.
@@ -89,6 +102,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_service_selects_all_of_its_jobs() {
+        let labels = json!({PROJECT_LABEL: "shop", SERVICE_LABEL: "migrate", JOB_NAME: "migrate-5f"});
+        let job = json!({"spec": {"template": {"metadata": {"labels": labels}}}});
+        assert_eq!(of_all_runs(&job, "migrate"), Some(format!("{PROJECT_LABEL}=shop,{SERVICE_LABEL}=migrate")));
+        assert_eq!(of_all_runs(&job, "migrate-5f"), Some(format!("{JOB_NAME}=migrate-5f")));
+    }
 
     #[test]
     fn a_deleted_pod_selects_all_revisions_of_its_own_workload() {
