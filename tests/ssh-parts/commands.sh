@@ -79,6 +79,7 @@ runs rollout history deployment/notes
 runs rollout undo deployment/notes
 runs scale deployment/notes --replicas 1
 runs ps notes
+runs ps -A
 runs restart notes
 runs stop notes
 runs start notes

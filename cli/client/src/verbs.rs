@@ -140,7 +140,7 @@ pub enum OperatorCommand {
     /// List the services of a project and their state
     ///
     /// Without a Compose file in the current directory or --project-name, all workloads in the namespace are listed.
-    #[command(after_help = "Examples:\n  copepod ps\n  copepod ps web db")]
+    #[command(after_help = "Examples:\n  copepod ps\n  copepod ps web db\n  copepod ps -A")]
     Ps(ps::PsArgs),
     /// Stop services or a project without deleting data
     #[command(after_help = "Examples:\n  copepod stop worker\n  copepod stop    # the project in this directory")]

@@ -1,6 +1,6 @@
 //! `copepod ps`: one line for each service of a project.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use copepod_api::{
@@ -39,6 +39,9 @@ pub struct PsArgs {
     /// Accepted for compatibility with Docker Compose. Stopped services are always listed
     #[arg(long = "all", short = 'a')]
     _all: bool,
+    /// List the services of all projects in all namespaces
+    #[arg(long, short = 'A', conflicts_with_all = ["names", "project_name"])]
+    all_namespaces: bool,
     /// Output format
     #[arg(short, long, alias = "format", value_parser = ["json"], value_name = "FORMAT")]
     output: Option<String>,
@@ -51,16 +54,46 @@ struct ListedService {
     container: Option<String>,
 }
 
+/// The cells of a service in the table, and its item in the JSON output.
+type ServiceLine = ([String; 8], Value);
+
 pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
-    let PsArgs { selection, output, .. } = args;
+    let PsArgs { selection, all_namespaces, output, .. } = args;
     let client = &client.keeping_connections();
-    let project = selection.project(client, namespace).await?;
-    let listed = select(&selection, project.as_deref(), client, namespace).await?;
-    if listed.is_empty() && output.is_none() {
-        eprintln!("{}", no_services(project.as_deref(), namespace));
-        return Ok(());
+
+    let mut listed = BTreeMap::<String, Vec<ListedService>>::new();
+    let mut if_empty = "no services found in any namespace".to_owned();
+    if all_namespaces {
+        for workload in ServiceWorkload::all(client, None).await? {
+            let namespace = text_at(&workload.object, "metadata.namespace").to_owned();
+            listed.entry(namespace).or_default().extend(ListedService::all_of(workload));
+        }
+    } else {
+        let project = selection.project(client, namespace).await?;
+        listed.insert(namespace.to_owned(), select(&selection, project.as_deref(), client, namespace).await?);
+        if_empty = no_services(project.as_deref(), namespace);
     }
 
+    let mut lines = Vec::new();
+    for (namespace, services) in listed.iter().filter(|(_, services)| !services.is_empty()) {
+        lines.extend(describe(services, client, namespace).await?);
+    }
+    let (rows, items): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
+
+    if output.is_some() {
+        println!("{:#}", Value::Array(items));
+    } else if rows.is_empty() {
+        eprintln!("{if_empty}");
+    } else {
+        let heading =
+            ["NAMESPACE", "SERVICE", "PROJECT", "STATE", "READY", "RESTARTS", "IMAGE", "PORTS"].map(str::to_owned);
+        let first_column = usize::from(!all_namespaces);
+        print_table(&Vec::from_iter([&heading].into_iter().chain(&rows).map(|row| &row[first_column..])));
+    }
+    Ok(())
+}
+
+async fn describe(listed: &[ListedService], client: &Client, namespace: &str) -> CliResult<Vec<ServiceLine>> {
     let all_pods = OwnedPods::read(client, namespace).await?;
     let services = client.api::<Service>(namespace).all().await?;
 
@@ -68,10 +101,8 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
     let histories = releases::histories(client, namespace).await.unwrap_or_default();
     let shown_name = |project: String| histories.get(&project).map_or(project, |it| it.shown_name().to_owned());
 
-    let mut rows = vec![["SERVICE", "PROJECT", "STATE", "READY", "RESTARTS", "IMAGE", "PORTS"].map(str::to_owned)];
-    let mut items = Vec::new();
-    let mut warnings = BTreeSet::new();
-    for service in &listed {
+    let mut lines = Vec::new();
+    for service in listed {
         let workload = &service.workload;
         let pods = all_pods.of(&workload.kind.name, workload.name());
         let held = pods.iter().find_map(|pod| second_writer(pod));
@@ -95,14 +126,16 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
             None => state(&workload.object, &pods),
         };
 
-        items.push(json!({
+        let item = json!({
+            "namespace": namespace,
             "service": service.name(), "workload": workload.label(), "project": workload.project(),
             "state": state, "ready": ready(&pods), "desired": desired(&workload.object),
             "restarts": restarts, "images": images, "ports": ports,
-        }));
+        });
 
         let is_ambiguous = listed.iter().filter(|other| other.name() == service.name()).count() > 1;
         let cells = [
+            namespace.to_owned(),
             if is_ambiguous { targets::shortened(&workload.label()) } else { service.name().to_owned() },
             workload.project().map(shown_name).unwrap_or_default(),
             state.to_owned(),
@@ -111,18 +144,9 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
             images.join(","),
             ports.join(","),
         ];
-        rows.push(cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }));
+        lines.push((cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }), item));
     }
-
-    if output.is_some() {
-        println!("{:#}", Value::Array(items));
-    } else {
-        print_table(&rows);
-    }
-    for warning in warnings {
-        eprintln!("warning: {warning}");
-    }
-    Ok(())
+    Ok(lines)
 }
 
 impl ListedService {

@@ -67,8 +67,9 @@ pub struct ServiceWorkload {
 }
 
 impl ServiceWorkload {
-    /// Lists the workloads of a namespace, without one-off commands and the runs of cron jobs.
-    pub async fn all(client: &Client, namespace: &str) -> CliResult<Vec<ServiceWorkload>> {
+    /// Lists the workloads of one namespace or of all, without one-off commands and the runs of cron jobs.
+    pub async fn all<'n>(client: &Client, namespace: impl Into<Option<&'n str>>) -> CliResult<Vec<ServiceWorkload>> {
+        let namespace = namespace.into();
         let mut all = Vec::new();
         for kind in rest_mapper::built_in().filter(|kind| WORKLOAD_KINDS.contains(&&*kind.name)) {
             for mut object in client.api_of(kind, namespace).all().await? {
