@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use crate::{
     compose::{
         self,
+        populated::{MountedImage, VolumePopulator},
         tracked_files::{self, TrackedRelease},
     },
     compose_start,
@@ -50,6 +51,7 @@ pub struct ContainerLauncher {
     devices: Arc<DeviceManager>,
     runtime: Arc<dyn RuntimeBackend>,
     images: Arc<dyn ImageBackend>,
+    populator: VolumePopulator,
 }
 
 impl ContainerLauncher {
@@ -59,7 +61,9 @@ impl ContainerLauncher {
         devices: Arc<DeviceManager>,
         backends: &AgentBackends,
     ) -> ContainerLauncher {
-        ContainerLauncher { node, view, devices, runtime: backends.runtime.clone(), images: backends.images.clone() }
+        let runtime = backends.runtime.clone();
+        let populator = VolumePopulator::new(node.clone(), view.clone(), runtime.clone());
+        ContainerLauncher { node, view, devices, runtime, images: backends.images.clone(), populator }
     }
 
     pub fn free_devices(&self, uid: &str) {
@@ -73,7 +77,7 @@ impl ContainerLauncher {
         declared_volumes::check_kept(pod, container, image)
     }
 
-    /// Creates and starts a container.
+    /// Creates and starts a container. `on_outdated` gets a warning for each volume that keeps another image's files.
     #[expect(clippy::too_many_arguments, reason = "all of what a container is made of, gathered once")]
     pub async fn start(
         &self,
@@ -86,6 +90,7 @@ impl ContainerLauncher {
         mut image: ContainerImageConfig,
         volumes: &PreparedVolumes,
         ips: &[String],
+        on_outdated: &(dyn Fn(String) + Sync),
     ) -> Result<(Timestamp, RunSetup), ContainerLaunchError> {
         self.check_startable(pod, wanted, &image).map_err(ContainerLaunchError::Config)?;
         let mut devices =
@@ -109,6 +114,7 @@ impl ContainerLauncher {
             device_plugins::check_gpu(&devices, wanted)
                 .map_err(|why| ContainerLaunchError::Runtime(StartError::Create(why)))?;
         }
+        let claims = self.populator.lock_claims(pod, wanted).await;
         self.renew_volumes(pod, wanted, volumes).await.map_err(ContainerLaunchError::Config)?;
         let users = self.runtime.users(sandbox_id);
         let first_id = users.as_ref().map_or(0, |users| users.first);
@@ -116,7 +122,9 @@ impl ContainerLauncher {
         let rootfs = rootfs
             .map_err(|error| ContainerLaunchError::Runtime(StartError::Create(format!("root file system: {error}"))))?;
         compose_start::create_dockerenv(pod, &rootfs);
-        let prepared = compose::prepare(&self.node, (pod, wanted), (&mut image, &rootfs), volumes, first_id).await;
+        let mounted = MountedImage { manifest: &image.manifest, rootfs: &rootfs, first_id };
+        let populated = self.populator.populate((pod, wanted), mounted, volumes, &claims, on_outdated).await;
+        let prepared = populated.and_then(|()| compose::set_user(pod, wanted, &mut image, &rootfs));
         let context = container::ContainerContext {
             node: &self.node,
             pod,
@@ -153,15 +161,18 @@ impl ContainerLauncher {
         }
         match self.runtime.start(&spec).await {
             Ok(started) => Ok((started, container::setup(wanted, &spec))),
-            Err(error) => {
-                let _ = self.runtime.remove_container(id).await;
-                let _ = self.images.release(id).await;
-                Err(if self.is_sandbox_usable(sandbox_id).await {
-                    ContainerLaunchError::Runtime(error)
-                } else {
-                    ContainerLaunchError::Sandbox
-                })
-            }
+            Err(error) => Err(self.discard(id, sandbox_id, error).await),
+        }
+    }
+
+    /// Removes a container that has failed to start, and returns the cause.
+    async fn discard(&self, id: &str, sandbox_id: &str, error: StartError) -> ContainerLaunchError {
+        let _ = self.runtime.remove_container(id).await;
+        let _ = self.images.release(id).await;
+        if self.is_sandbox_usable(sandbox_id).await {
+            ContainerLaunchError::Runtime(error)
+        } else {
+            ContainerLaunchError::Sandbox
         }
     }
 

@@ -57,7 +57,11 @@ pub use disk::{mount as mount_disk, run as run_disk_tool};
 pub use ownership::{FsGroup, change_group};
 pub use persistent_volume::{files as volume_files, own as own_volume};
 pub use plain_copy::PlainCopy;
-pub use populate::{PopulateOptions, populate};
+pub use populate::{
+    PopulateOptions,
+    follow::{FollowedMount, OutdatedVolume, RunningMount, follow_image},
+    populate,
+};
 pub use received_files::{receive_files, tracked::update_tracked_files};
 pub use subpath::{ContainerMountSlot, create_mount_point, mount_source, release_sub_paths};
 pub use tmpfs::ContainerTmpfs;

@@ -2,6 +2,7 @@
 
 pub mod follow;
 pub mod lists;
+mod outdated_volumes;
 pub mod rollout;
 pub mod turns;
 

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, compose::VOLUME_NOT_UPDATED};
 use copepod_base::task;
 use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
@@ -157,7 +157,9 @@ impl PodWorker {
         let target = spec::target(&pod, &container).and_then(|name| self.running(name)).map(|(id, _)| id);
         self.carry_out(key, async move {
             let id = container_id(&pod_ref(&pod), &wanted.name, attempt);
-            let started = parts.containers.start(&pod, &wanted, attempt, &id, &sandbox, target, image, &volumes, &ips);
+            let warn = |message: String| parts.events.warning(&pod_ref(&pod), None, VOLUME_NOT_UPDATED, message);
+            let started =
+                parts.containers.start(&pod, &wanted, attempt, &id, &sandbox, target, image, &volumes, &ips, &warn);
             let started = parts.limiter.during(StartPriority::Begun, started).await;
             PodActionOutcome::Started {
                 container,

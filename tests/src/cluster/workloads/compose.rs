@@ -1,6 +1,9 @@
 //! A Compose project from its first `apply` to its `delete`.
 
-use std::fs;
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt,
+};
 
 use crate::cluster::harness::{BUSYBOX, LabCluster, busybox_root, fetch};
 
@@ -98,6 +101,46 @@ fn the_volume_of_an_image_outlives_pods_and_releases() {
     until_runs("copepod.local/db:3");
     cluster
         .until("the pod warns", || cluster.items(&["events"]).iter().any(|event| event["reason"] == "VolumeNotKept"));
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_volume_follows_its_image_until_a_container_changes_it() {
+    let cluster = LabCluster::up(1, 1);
+    let root = cluster.directory().join("image");
+    let file = cluster.directory().join("compose.yaml");
+    fs::create_dir_all(root.join("modules")).expect("made");
+    fs::create_dir_all(root.join("bin")).expect("made");
+    fs::copy(busybox_root().join("bin/busybox"), root.join("bin/busybox")).expect("copied");
+    // Commands and health checks also run a program that only its owner may run.
+    fs::set_permissions(root.join("bin/busybox"), Permissions::from_mode(0o700)).expect("set");
+
+    // Returns whether the release has warned.
+    let release = |version: &str| {
+        let image = format!("copepod.local/web:{version}");
+        fs::write(root.join("modules/version"), version).expect("written");
+        cluster.ok(&["image", "build", &image, "--directory", &root.display().to_string()]);
+
+        let process = "command: [/bin/busybox, sleep, '600'], stop_grace_period: 0s";
+        let check = "healthcheck: {test: [CMD, /bin/busybox, 'true'], interval: 1s}";
+        let web = format!("{{image: '{image}', {process}, {check}, volumes: [/modules], tmpfs: /modules/cache}}");
+        fs::write(&file, format!("name: shop\nservices: {{web: {web}}}")).expect("written");
+
+        let output = cluster.try_run(&["apply", "--wait", "-f", &file.display().to_string()]);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{said}");
+        said.contains("keeps its files")
+    };
+    let in_web = |words: &[&str]| cluster.ok(&[&["exec", "web", "--", "/bin/busybox"], words].concat());
+
+    assert_eq!(["1", "2"].map(release), [false, false]);
+    assert_eq!(in_web(&["cat", "/modules/version"]), "2");
+
+    in_web(&["touch", "/modules/row"]);
+    assert_eq!(["3", "4"].map(release), [true, false]);
+    assert_eq!(in_web(&["cat", "/modules/version", "/modules/row"]), "2");
+
+    assert!(cluster.ok(&["ps", "-A"]).lines().any(|line| line.split_whitespace().take(2).eq(["default", "web"])));
 }
 
 #[test]

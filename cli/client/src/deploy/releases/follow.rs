@@ -34,6 +34,8 @@ pub struct ReleaseFollower<'a> {
     holds_back: bool,
     /// The entries of `ReleaseStatus::killed` that were printed.
     reported_kills: BTreeSet<String>,
+    /// When the release began, if its volumes may turn out to be outdated.
+    volumes_since: Option<Timestamp>,
 }
 
 impl<'a> ReleaseFollower<'a> {
@@ -51,12 +53,18 @@ impl<'a> ReleaseFollower<'a> {
             is_partial: false,
             holds_back: false,
             reported_kills: BTreeSet::new(),
+            volumes_since: None,
         })
     }
 
     /// Returns whether the command has made the release, instead of finding it unchanged.
     pub fn is_new(&self) -> bool {
         self.started.is_new
+    }
+
+    /// Returns the namespace and the time from which events about outdated volumes concern the release.
+    pub(super) fn volume_events(&self) -> Option<(&str, Timestamp)> {
+        Some((&self.namespace, self.volumes_since?))
     }
 
     fn title(&self) -> String {
@@ -103,6 +111,8 @@ impl<'a> ReleaseFollower<'a> {
                 eprintln!("warning: {}", plain(kill));
             }
         }
+
+        self.volumes_since = super::outdated_volumes::possible_since(&release).filter(|_| self.started.is_new);
 
         let is_applied = release.status.rolled_out_at.is_some();
         self.holds_back = !is_applied;

@@ -19,6 +19,7 @@ use copepod_api::{
 use super::{
     follow::ReleaseFollower,
     lists::{WorkloadLists, kind_of},
+    outdated_volumes,
 };
 use crate::{
     cluster::{targets, workloads},
@@ -84,7 +85,16 @@ impl<'a> Rollout<'a> {
 
     /// Waits until the workloads are ready and the release is live. An error has a hint only if there is a release.
     pub async fn until_ready(mut self, timeout: impl Into<Option<Duration>>) -> CliResult {
-        let timeout = timeout.into();
+        let outcome = self.follow(timeout.into()).await;
+
+        // Outdated files may also be why the release has failed.
+        if let Some((namespace, since)) = self.follower.as_ref().and_then(ReleaseFollower::volume_events) {
+            outdated_volumes::report(self.client, namespace, since).await;
+        }
+        outcome
+    }
+
+    async fn follow(&mut self, timeout: Option<Duration>) -> CliResult {
         let mut wait = Wait::new(self.client, "the rollout").timeout(timeout);
         let mut record = self.follower.as_ref().map(ReleaseFollower::watched);
         if let Some((follower, record)) = self.follower.as_ref().zip(record.as_mut()) {

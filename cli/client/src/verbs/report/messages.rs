@@ -9,7 +9,7 @@ use crate::output::{text, unquoted};
 const LEFT_OUT: &str = "[left out]";
 
 /// Reasons of events whose messages Copepod writes alone. Any other reason may be a program's own.
-const OWN_REASONS: [&str; 11] = [
+const OWN_REASONS: [&str; 12] = [
     "BackOff",
     "Evicted",
     "FailedCreatePodSandBox",
@@ -21,6 +21,7 @@ const OWN_REASONS: [&str; 11] = [
     "ResizeError",
     "SecurityOptionIgnored",
     "VolumeNotKept",
+    "VolumeNotUpdated",
 ];
 
 pub fn event_lines(events: &[Value]) -> String {
