@@ -52,9 +52,11 @@ pub fn update(txn: &mut WriteTxn<'_>, entry: &KindEntry, request: &Request, new:
     }
 }
 
-/// Returns whether a request applies a Compose service that is stopped.
+/// Returns whether a request applies or rolls back a Compose service that is stopped.
 pub fn keeps_stop(request: &Request, live: &Value) -> bool {
-    applied_manifest(request).is_some_and(|manifest| at(manifest, "metadata.labels").get(PROJECT_LABEL).is_some())
+    let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action else { return false };
+    matches!(request.options.purpose, Some(TxnPurpose::Apply(_) | TxnPurpose::Rollback(_)))
+        && at(manifest, "metadata.labels").get(PROJECT_LABEL).is_some()
         && stops::is_stopped(live)
 }
 
