@@ -55,7 +55,7 @@ const NEED_LINUX: [(&str, &str); 15] = [
 #[command(after_help = "Examples:
   copepod install both --ssh admin@203.0.113.10
   copepod login INVITATION
-  copepod apply -f compose.yaml --wait
+  copepod apply -f compose.yaml
 
 Linux is required to run servers, nodes and local clusters, to restore the cluster state, and to back up to a file.
 Other kubectl commands are passed to kubectl, if it is installed.

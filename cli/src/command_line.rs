@@ -19,7 +19,7 @@ use crate::{
 #[command(name = "copepod", version, about = help::ABOUT)]
 #[command(after_help = "Examples:
   copepod up
-  copepod apply -f compose.yaml --wait
+  copepod apply -f compose.yaml
   copepod get pods
 
 Other kubectl commands are passed to kubectl, if it is installed.

@@ -3,6 +3,7 @@
 mod applied;
 mod binds;
 mod builds;
+mod grace_period;
 mod lifecycle;
 mod machine;
 mod secrecy;

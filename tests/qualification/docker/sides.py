@@ -91,7 +91,7 @@ class CopepodProject(Project):
         self.cli("create", "namespace", self.name)
 
     def up(self, *flags: str, wait: int | None = TIMEOUT_SECONDS, pull: bool = False, prune: bool = False) -> None:
-        options = ["--wait", f"--timeout={wait}s"] if wait else []
+        options = [f"--timeout={wait}s"] if wait else ["--no-wait"]
         if pull:
             options.append("--pull")
         if prune:
@@ -103,7 +103,7 @@ class CopepodProject(Project):
         self.up("--force", f"--accept=loses-writes:{self.name}/app/data")
 
     def up_without_a_path(self) -> None:
-        self.cli("apply", "--wait", f"--timeout={TIMEOUT_SECONDS}s")
+        self.cli("apply", f"--timeout={TIMEOUT_SECONDS}s")
 
     def preview_without_a_path(self) -> None:
         self.cli("plan")

@@ -284,7 +284,8 @@ class Scene:
 
     def apply_shop(self) -> bool:
         self.version += 1
-        return self.apply_database() and self.team("apply", "-f", self.compose_file(f"v{self.version}"), "--force").ok
+        file = self.compose_file(f"v{self.version}")
+        return self.apply_database() and self.team("apply", "-f", file, "--force", "--no-wait").ok
 
     def back_up(self, seconds: float | None = None) -> bool:
         began = time.time()

@@ -4,7 +4,7 @@ import time
 
 from qualification.stories.scene import Scene, StepKind, Turn
 
-WAIT = ("--force", "--wait", "--timeout", "30s")
+WAIT = ("--force", "--timeout", "30s")
 
 
 def served_since(scene: Scene, since: float) -> set[str]:
@@ -38,7 +38,7 @@ def undo(scene: Scene, turn: Turn) -> None:
     # Undoing the database's creation would delete it, which is another step. Nor may it undo a standby's request.
     with scene.claim("database", "standby request"):
         scene.version += 1
-        if scene.team("apply", "-f", scene.compose_file(f"v{scene.version}"), "--force").ok:
+        if scene.team("apply", "-f", scene.compose_file(f"v{scene.version}"), "--force", "--no-wait").ok:
             go_back(scene, turn, "undo", "last", "--yes")
 
 

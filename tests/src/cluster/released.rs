@@ -407,7 +407,7 @@ fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, unc
     };
     let before = templates();
 
-    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml"));
+    let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml --no-wait"));
     assert!(applied.status.success(), "{}", text(&applied));
     assert_eq!(templates(), before);
 

@@ -11,6 +11,7 @@ mod replacements;
 mod restarts;
 mod rollbacks;
 mod single_files;
+mod stops;
 mod stored_content;
 mod template_pins;
 

@@ -46,7 +46,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml\n  copepod apply --build    # the Compose file in this directory"
+    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml --no-wait\n  copepod apply --build    # the Compose file in this directory"
 )]
 pub struct Apply {
     #[command(flatten)]

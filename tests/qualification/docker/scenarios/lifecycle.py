@@ -39,7 +39,7 @@ def up_after_stop(project: Project) -> None:
     project.observe_soon("services", project.running, "other")
 
     project.up()
-    project.observe("services", project.running(), "app other")
+    project.observe("services", project.running(), Intentional("app other", "other", "A stop lasts until `start`"))
 
 
 def host_names(project: Project) -> None:
@@ -87,6 +87,18 @@ def grace_period(project: Project) -> None:
 
     project.observe_soon("services", project.running, "app")
     project.sees("app", "ls /data", "slow")
+
+
+def default_grace_period(project: Project) -> None:
+    project.deploy("""
+        services:
+          app: {image: BOX, volumes: &data ["data:/data"]}
+          slow: {image: BOX, volumes: *data, environment: {ON_STOP: sleep 15; touch /data/slow}}
+        volumes: {data: {}}
+    """)
+    project.run_id("slow")
+    project.stop("slow")
+    project.sees("app", "can cat /data/slow", Intentional("no", "yes", "A process that handles SIGTERM gets 30 s"))
 
 
 def deletion_keeps_volumes(project: Project) -> None:

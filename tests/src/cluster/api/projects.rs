@@ -52,7 +52,7 @@ fn a_compose_file_beside_a_manifest_is_chosen_without_a_warning(cluster: &LabClu
     let compose = "name: stack\nservices: {web: {image: 'copepod.local/busybox:1'}}\n";
     cluster.kubectl("create namespace mixed");
     for (file, content) in [("mixed/stack.yaml", compose), ("mixed/worker.yaml", &deployment("worker", 0))] {
-        cluster.ok(&["apply", "-n", "mixed", "-f", &write(cluster, file, content)]);
+        cluster.ok(&["apply", "-n", "mixed", "-f", &write(cluster, file, content), "--no-wait"]);
     }
 
     let mut list = cluster.command(&["env", "list", "-n", "mixed"]);

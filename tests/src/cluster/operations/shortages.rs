@@ -111,7 +111,7 @@ fn leave_old_copy(machine: &UserMachine, mib: u64) -> String {
     let service =
         json!({"image": BUSYBOX, "command": ["-c", write], "volumes": ["dump:/data"], "stop_grace_period": "0s"});
     let project = json!({"services": {"export": service}, "volumes": {"dump": {}}});
-    machine.apply("export/compose.yaml", &project.to_string(), &[]);
+    machine.apply("export/compose.yaml", &project.to_string(), &["--no-wait"]);
     machine.until("the file is written", || text(&machine.try_run(&["logs", "deployment/export"])).contains("written"));
 
     machine.ok(&["delete", "deployment/export", "pvc/export-dump"]);
@@ -228,7 +228,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_fixed_through_the_api() {
     let service =
         json!({"image": BUSYBOX, "command": ["-c", script], "volumes": ["dump:/data"], "stop_grace_period": "0s"});
     let project = json!({"services": {"hog": service}, "volumes": {"dump": {}}});
-    machine.apply("hog/compose.yaml", &project.to_string(), &[]);
+    machine.apply("hog/compose.yaml", &project.to_string(), &["--no-wait"]);
     machine.until("exec shows that the disk is full", || {
         machine.try_run(&["exec", "deployment/hog", "--", "test", "-e", "/dev/shm/full"]).status.success()
     });

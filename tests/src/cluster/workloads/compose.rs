@@ -50,7 +50,7 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     let serves = |path: &str, text: &str| fetch(&address, path).is_ok_and(|answer| answer.contains(text));
 
     assert!(cluster.ok(&["plan", "-f", project]).contains("web-published"));
-    cluster.ok(&["apply", "-f", project]);
+    cluster.ok(&["apply", "-f", project, "--no-wait"]);
     // It runs only if its volume was filled from the image.
     let in_db = |command: &str| cluster.try_run(&["exec", "deployment/db", "--", "sh", "-c", command]).status.success();
     cluster.until("the database runs", || in_db("true"));
@@ -60,7 +60,7 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     cluster.until("the task's result is served", || serves("/data/password", "sesame"));
 
     write("site/page", "second");
-    cluster.ok(&["apply", "-f", project]);
+    cluster.ok(&["apply", "-f", project, "--no-wait"]);
     cluster.until("the new page is served", || serves("/page", "second"));
     assert!(cluster.fails(&["apply", "-f", project, "--project-name", "blog"]).contains("belongs to"));
 
@@ -81,7 +81,7 @@ fn the_volume_of_an_image_outlives_pods_and_releases() {
         let service =
             format!("{{image: '{image}', command: {command}, read_only: true, stop_grace_period: 0s, {keys}}}");
         fs::write(&file, format!("name: shop\nservices: {{db: {service}}}")).expect("written");
-        cluster.ok(&[&["apply", "-f", &file.display().to_string()], flags].concat());
+        cluster.ok(&[&["apply", "-f", &file.display().to_string(), "--no-wait"], flags].concat());
     };
     let until_runs = |expected: &str| {
         cluster.until(expected, || {
@@ -162,7 +162,7 @@ services:
     let file = cluster.directory().join("compose.yaml");
     fs::write(&file, FILE).expect("written");
     fs::write(cluster.directory().join(".env"), format!("IMAGE={BUSYBOX}\nVALUE='{VALUE}'")).expect("written");
-    cluster.ok(&["apply", "-f", &file.display().to_string()]);
+    cluster.ok(&["apply", "-f", &file.display().to_string(), "--no-wait"]);
 
     for path in ["/tmp/command", "/tmp/hook", "/tmp/probe"] {
         cluster.until(path, || {

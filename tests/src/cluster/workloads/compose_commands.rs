@@ -56,14 +56,13 @@ fn a_project_is_stopped_started_and_deleted_in_order() {
     run("start db");
 
     run("scale db=2");
-    for start in ["start", "apply -f . --wait"] {
-        run("stop");
-        assert_eq!(run("ps").matches("Stopped").count(), 3);
-        run(start);
-        assert!(run("ps db").contains("2/2"), "{start}");
-        assert_eq!(run("exec web cat /data/last"), "rows\n");
-        run("exec web busybox rm /data/last");
-    }
+    run("stop");
+    assert_eq!(run("apply -f .").matches(" is stopped").count(), 3);
+    assert_eq!(run("ps").matches("Stopped").count(), 3);
+    run("start");
+    assert!(run("ps db").contains("2/2"));
+    assert_eq!(run("exec web cat /data/last"), "rows\n");
+    run("exec web busybox rm /data/last");
 
     run("delete -f .");
     assert!(cluster.items(&["pods"]).is_empty());

@@ -47,7 +47,7 @@ fn services_wait_for_a_cdi_file_and_then_share_its_gpus() {
 
     let plan = text(&cluster.try_run(&["plan", "-f", &file]));
     assert!(plan.contains("Container Toolkit"), "{plan}");
-    cluster.ok(&["apply", "-f", &file]);
+    cluster.ok(&["apply", "-f", &file, "--no-wait"]);
 
     fs::write(format!("{CDI_DIRECTORY}/nvidia.yaml"), CDI_FILE).unwrap();
     for (service, expected) in

@@ -36,7 +36,7 @@ fn a_restart_keeps_the_host_name_and_empties_the_tmpfs() {
     let cluster = LabCluster::up(1, 1);
     let file = cluster.directory().join("compose.yaml");
     fs::write(&file, PROJECT.replace("$IMAGE", BUSYBOX)).expect("written");
-    cluster.ok(&["apply", "-f", &file.display().to_string()]);
+    cluster.ok(&["apply", "-f", &file.display().to_string(), "--no-wait"]);
 
     let output = |script: &str| {
         let result = cluster.try_run(&["exec", "deployment/db", "--", "sh", "-c", script]);
@@ -79,7 +79,7 @@ fn ulimits_reach_every_process_and_are_capped() {
             "{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}, \
              labels: {{pod-security.kubernetes.io/enforce: {level}}}}}}}"
         ));
-        let applied = cluster.try_run(&["apply", "-n", namespace, "-f", &file]);
+        let applied = cluster.try_run(&["apply", "-n", namespace, "-f", &file, "--no-wait"]);
         let warnings = String::from_utf8_lossy(&applied.stderr);
         assert!(applied.status.success(), "{warnings}");
         assert_eq!(warnings.contains("rtprio of service index is capped"), level == "baseline", "{warnings}");

@@ -65,8 +65,8 @@ fn a_site_has_its_redirect_path_and_password_in_the_file() {
     let said = cluster.fails(&["apply", "--prune", "-f", directory.to_str().expect("a plain path")]);
     assert!(said.contains("serve shop.test/admin without basic auth"), "{said}");
     assert!(visit("https://shop.test/admin/page").starts_with("401"));
-    run(&open, &["apply", "--prune", "--accept", "opens-site:shop.test/admin"]);
-    run(&open, &["apply", "--prune"]);
+    run(&open, &["apply", "--prune", "--accept", "opens-site:shop.test/admin", "--no-wait"]);
+    run(&open, &["apply", "--prune", "--no-wait"]);
 
     cluster.ok(&["stop", "web"]);
     let page = "503 Service Unavailable: this site is not available right now; please try again later";

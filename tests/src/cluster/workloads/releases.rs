@@ -145,7 +145,7 @@ fn a_folder_is_built_and_served_and_a_bad_release_goes_back() {
         copepod_api::template_pins::running_images(&web).collect::<String>()
     };
     let restored = image();
-    let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml")]);
+    let (_, said) = as_user(&["apply", "-f", &format!("{project}/compose.yaml"), "--no-wait"]);
     assert_eq!(image(), restored, "the rollback has moved the tag back: {said}");
     assert!(said.contains("service/web-published deleted") && said.contains("secret/shop-web-env deleted"), "{said}");
     cluster.until("the port is closed", || !serves(""));
@@ -253,7 +253,7 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
         app["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
         fs::write(&file, json!({"name": "shop", "services": {"app": app, "migrate": migrate}}).to_string()).unwrap();
     };
-    let apply = ["apply", "-f", &file, "--wait"];
+    let apply = ["apply", "-f", &file];
     write("one", "true");
     cluster.ok(&apply);
 
@@ -262,7 +262,7 @@ fn the_plans_and_hints_after_a_failed_release_are_true() {
     cluster.ok(&["patch", "deployment/app", "-p", &broken.to_string()]);
     let said = cluster.fails(&apply);
     assert!(said.contains("`copepod rollback shop -n default --to 1`") && !said.contains("undo"), "{said}");
-    let without_waiting = || text(&cluster.try_run(&apply[..3]));
+    let without_waiting = || text(&cluster.try_run(&["apply", "-f", &file, "--no-wait"]));
     cluster.until("the edit is told", || without_waiting().contains("warning: deployment/app changed since release 1"));
     assert!(cluster.fails(&apply).contains("warning: deployment/app changed since release 1"));
     let why = text(&cluster.try_run(&["why", "release/shop-1"]));
@@ -294,7 +294,7 @@ fn an_interrupted_wait_says_that_the_release_continues() {
     let file = cluster.directory().join("compose.yaml");
     fs::write(&file, format!("name: shop\nservices:\n  slow: {service}\n")).expect("written");
 
-    let arguments = ["apply", "--wait", "--timeout", "60s", "-f", file.to_str().expect("a plain path")];
+    let arguments = ["apply", "--timeout", "60s", "-f", file.to_str().expect("a plain path")];
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let mut apply = cluster.command(&arguments).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
         let mut lines = BufReader::new(apply.stderr.take().expect("piped")).lines().map_while(Result::ok);

@@ -62,7 +62,7 @@ fn directory(cluster: &LabCluster, claim: &str) -> PathBuf {
 fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
     let file = cluster.directory().join("compose.yaml").display().to_string();
     fs::write(&file, PROJECT.replace("$IMAGE", BUSYBOX)).expect("written");
-    cluster.ok(&["apply", "-f", &file]);
+    cluster.ok(&["apply", "-f", &file, "--no-wait"]);
     let data = directory(cluster, "shop-data");
     let writers = || {
         let log = fs::read_to_string(data.join("writers")).unwrap_or_default();
@@ -78,7 +78,7 @@ fn a_replacement_waits_for_the_old_writer(cluster: &LabCluster, tenant: &str) {
     for commands in [
         "delete pod POD --no-wait",
         "scale deployment/db --replicas 0; scale deployment/db --replicas 1",
-        "delete -f FILE --no-wait; apply -f FILE",
+        "delete -f FILE --no-wait; apply -f FILE --no-wait",
         "delete pod POD --no-wait; delete pod POD --grace-period 0",
     ] {
         let pods = cluster.items(&["pods"]);

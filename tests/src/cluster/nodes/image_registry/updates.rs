@@ -27,7 +27,7 @@ fn a_service_starts_with_the_volume_of_its_image_and_stops_only_for_an_image_tha
     let uids = || pods().iter().map(|pod| string(&pod["metadata"]["uid"])).collect::<Vec<_>>();
 
     write("one", "");
-    cluster.ok(&["apply", "-f", &file]);
+    cluster.ok(&["apply", "-f", &file, "--no-wait"]);
     for tag in ["one", "two"] {
         registry.push_with(&hello(), tag, &["--config.volume", "/data"]);
     }
@@ -39,7 +39,7 @@ fn a_service_starts_with_the_volume_of_its_image_and_stops_only_for_an_image_tha
     let first = uids();
 
     write("typo", "");
-    cluster.ok(&["apply", "-f", &file]);
+    cluster.ok(&["apply", "-f", &file, "--no-wait"]);
     cluster.until("the download has failed", || {
         let status = cluster.get(&["deployment", "db"])["status"].to_string();
         status.contains(&format!("node n2 cannot pull the image {NAME}/hello:typo"))
