@@ -2,6 +2,7 @@
 
 mod access;
 mod coverage;
+pub mod host_data;
 mod listing;
 mod proposal;
 mod restores;

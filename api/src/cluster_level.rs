@@ -11,7 +11,7 @@ use std::fmt;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{Request, RequestAction, User};
 
@@ -52,6 +52,13 @@ impl ClusterLevel {
         ))
     }
 
+    /// Returns the level that one of the ConfigMaps of `NAMESPACE` records.
+    pub fn stored_in(config_maps: &[Value]) -> ClusterLevel {
+        let stored = config_maps.iter().find(|stored| stored["metadata"]["name"] == Self::CONFIG_MAP);
+        let level = stored.and_then(|stored| stored["data"][Self::KEY].as_str()?.parse().ok());
+        level.map_or_else(ClusterLevel::default, ClusterLevel)
+    }
+
     /// The request that creates the ConfigMap with this level.
     pub fn create(self) -> Request {
         let object = json!({
@@ -83,6 +90,8 @@ pub enum Gate {
     /// Nodes hold a second writer on a local volume. Replicas of 0.5.0 needed no declaration to share one, so the
     /// conversion adds it to their PVCs, and the upgrade lists those.
     HeldWriters,
+    /// Backups save the host paths of Compose services. Servers and agents of 0.5.0 cannot read such a request.
+    HostPathBackups,
 }
 
 impl Gate {
@@ -93,11 +102,13 @@ impl Gate {
         Gate::ImpliedCapabilities,
         Gate::ReviewedDeletions,
         Gate::ReviewedMounts,
+        Gate::HostPathBackups,
     ];
 
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
+            Gate::HostPathBackups => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
             Gate::HeldWriters | Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => {

@@ -9,8 +9,6 @@ pub mod networks;
 pub mod tasks;
 pub mod tracked_files;
 
-use std::collections::BTreeSet;
-
 use serde_json::Value;
 
 use crate::persistent_volumes::WrittenVolume;
@@ -115,21 +113,6 @@ pub fn data_paths(pod: &Value) -> Vec<&str> {
     };
     let is_of_service = pod["metadata"]["labels"][SERVICE_LABEL].is_string();
     if is_of_service { WrittenVolume::of(pod).into_iter().filter_map(path).collect() } else { Vec::new() }
-}
-
-/// What a backup says of the data that these pods keep in paths of their nodes.
-pub fn left_out_of_backups(pods: impl Iterator<Item = Value>) -> BTreeSet<String> {
-    let mut lines = BTreeSet::new();
-    for pod in pods {
-        let (metadata, node) = (&pod["metadata"], &pod["spec"]["nodeName"]);
-        if let [Some(namespace), Some(service), Some(node)] =
-            [&metadata["namespace"], &metadata["labels"][SERVICE_LABEL], node].map(Value::as_str)
-        {
-            let line = |path| format!("{namespace}/{service}: the hostPath {path} on node {node} is not saved");
-            lines.extend(data_paths(&pod).into_iter().map(line));
-        }
-    }
-    lines
 }
 
 /// Whether a pod is of a service that writes to a volume. Its replacement starts only when it has exited.

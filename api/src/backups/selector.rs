@@ -44,6 +44,11 @@ impl ClaimSelector {
         self.labels.requirements().iter().all(|requirement| requirement.key == NAMESPACE)
     }
 
+    /// Whether it can match a PVC of any namespace.
+    pub fn covers_all_namespaces(&self) -> bool {
+        self.labels.requirements().iter().all(|requirement| requirement.key != NAMESPACE)
+    }
+
     /// Whether it lists PVCs by their names.
     pub fn names_claims(&self) -> bool {
         self.lists_values_of(NAME)

@@ -22,6 +22,9 @@ const INTERCHANGEABLE_PATHS: &str = "/dev/fuse /dev/log /dev/net /dev/null /dev/
     /etc/timezone /etc/TZ /lib/modules /sys/fs/cgroup /usr/lib/modules /usr/share/ca-certificates /usr/share/fonts \
     /usr/share/zoneinfo";
 
+/// The length of a key of a ConfigMap.
+const KEY_MAX: usize = 253;
+
 /// Something of a machine that a pod would not find on another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineTie<'a> {
@@ -49,6 +52,22 @@ impl MachineTie<'_> {
         }
         ties
     }
+
+    /// Returns the key under which the ConfigMap of a project records the node that has this for a service.
+    pub fn record_key(self, service: &str) -> String {
+        let name = match self {
+            MachineTie::Path(path) => path.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"),
+            MachineTie::Ports => "ports".to_owned(),
+            MachineTie::HostGateway => "host-gateway".to_owned(),
+        };
+        format!("{service}.{name}").chars().take(KEY_MAX).collect()
+    }
+}
+
+/// Whether the path in one key of a record is that of the other, or within it.
+pub fn keys_overlap(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|key| format!("{}_", key.split_once('.').unwrap_or_default().1));
+    one.starts_with(&other) || other.starts_with(&one)
 }
 
 /// Returns the name of the volume for a device. `index` makes it unique in the pod.
@@ -72,6 +91,6 @@ pub fn with_network_sysctls(allowed: SysctlAllowlist) -> SysctlAllowlist {
     NETWORK_SYSCTLS.into_iter().try_fold(allowed, SysctlAllowlist::and).expect("the patterns are namespaced")
 }
 
-fn is_interchangeable(path: &str) -> bool {
+pub(crate) fn is_interchangeable(path: &str) -> bool {
     path == "/tmp" || INTERCHANGEABLE_PATHS.split(' ').any(|common| Path::new(path).starts_with(common))
 }

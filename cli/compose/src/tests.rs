@@ -224,13 +224,7 @@ services:
     assert_eq!(web["securityContext"]["capabilities"]["add"], json!(["B"]));
     assert_eq!(all["Deployment/db"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:7");
     assert_eq!(named(&all, "Service/").len(), 2);
-    assert_eq!(
-        all["warnings"],
-        json!([
-            "override.yaml:2: volumes: /b is a path of the pod's node (hostPath), and is not in backups; use a named volume or a \
-             relative path to include it"
-        ])
-    );
+    assert_eq!(all["Deployment/web"]["spec"]["template"]["spec"]["volumes"][0]["hostPath"]["path"], "/b");
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod choice;
 mod data;
 mod deleted;
 mod directory;
+mod host_paths;
 mod images;
 mod lost_nodes;
 mod outcomes;
@@ -69,11 +70,11 @@ pub struct Restore {
     #[arg(long, conflicts_with_all = ["check", "rehearsal", "data"])]
     install: bool,
     /// Restore volume data into the running cluster instead of restoring the cluster state. Specify `all` for all
-    /// missing volumes and pushed images, or select PVCs with a label selector
+    /// missing volumes, host paths and pushed images, or select volumes with a label selector
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Delete a permanently lost node and restore its volumes and images on other nodes; can be repeated. If a volume
-    /// has a standby copy that is newer than the backup, the standby is promoted instead
+    /// Delete a permanently lost node and restore its volumes, host paths and images on other nodes. If a volume
+    /// has a standby copy that is newer than the backup, the standby is promoted instead. Can be repeated
     #[arg(long, value_name = "NODE", conflicts_with_all = ["in_use", "to_namespace", "to_claim", "to_directory"])]
     lost_node: Vec<String>,
     /// Accept the hazards other-cluster and inconsistent-data, and loses-writes and strands-data of lost nodes. With

@@ -541,6 +541,35 @@ fn a_claim_with_data_alerts_until_a_schedule_saves_it_or_it_needs_no_backup() {
 }
 
 #[test]
+fn a_host_path_alerts_until_somebody_has_chosen_whether_to_save_it() {
+    let messages = |path: &str, schedule: Option<Value>| {
+        let labels = json!({"compose.copepod.io/project": "shop", "compose.copepod.io/service": "web"});
+        let volumes = json!([{"name": "v", "hostPath": {"path": path}}]);
+        let pod = json!({"containers": [{"name": "web", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}], "volumes": volumes});
+        let spec = json!({"selector": {}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        let level = json!({"metadata": {"namespace": "kube-system"}, "data": {"level": copepod_api::ClusterLevel::NEWEST.to_string()}});
+
+        let mut objects = vec![
+            object("Deployment.apps", "web", json!({"metadata": {"labels": labels}, "spec": spec})),
+            object("ConfigMap", copepod_api::ClusterLevel::CONFIG_MAP, level),
+        ];
+        objects.extend(schedule.map(|annotations| {
+            let schedule = json!({"metadata": {"annotations": annotations}, "spec": {"volumes": "all"}});
+            object("BackupSchedule.copepod.io", "b", schedule)
+        }));
+        let found = symptoms(&view(objects), at(0)).into_iter().filter(|it| it.rule == AlertRule::VOLUME_NOT_BACKED_UP);
+        found.filter_map(|symptom| symptom.text).map(|(message, _)| message).collect::<String>()
+    };
+
+    assert!(messages("/srv/media", None).contains("/srv/media, and no backup schedule"));
+    assert!(messages("/srv/media", Some(json!({}))).contains("nobody has chosen"));
+    for choice in ["true", "false"] {
+        assert_eq!(messages("/srv/media", Some(json!({"copepod.io/host-paths": choice}))), "");
+    }
+    assert_eq!(messages("/var/run/docker.sock", None), "");
+}
+
+#[test]
 fn claims_without_a_backup_leave_room_for_other_alerts() {
     let claim = |n| object("PersistentVolumeClaim", &format!("c{n}"), json!({"status": {"phase": "Bound"}}));
     let mut night = Night::default();

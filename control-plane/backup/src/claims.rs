@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    CollectMap, Timestamp, backups::ClaimSelector, json, persistent_volumes::LOCAL_PROVISIONER,
+    CollectMap, Timestamp,
+    backups::{ClaimSelector, host_data::HostData},
+    json,
+    persistent_volumes::LOCAL_PROVISIONER,
     volume_state::VolumeMarks,
 };
 use copepod_archive::TreeTotals;
@@ -12,7 +15,11 @@ use serde_json::{Value, json};
 
 use crate::size_for_people;
 
-/// A claim in a backup.
+/// The field of `SavedVolume::spec` that marks a host path. Version 0.5.0 keeps the spec intact when it trims a backup,
+/// but would drop another field.
+const HOST_DATA: &str = "hostData";
+
+/// A claim in a backup, or a host path of Compose services.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SavedVolume {
@@ -57,6 +64,31 @@ impl SavedVolume {
         }
     }
 
+    pub fn of_host_data(data: &HostData) -> SavedVolume {
+        SavedVolume {
+            namespace: data.namespace.clone(),
+            name: data.name(),
+            uid: data.uid(),
+            labels: data.labels(),
+            spec: json!({HOST_DATA: data}),
+            node: data.node.clone(),
+            ..SavedVolume::default()
+        }
+    }
+
+    pub fn is_host_path(&self) -> bool {
+        self.spec.get(HOST_DATA).is_some()
+    }
+
+    pub fn host_data(&self) -> Option<HostData> {
+        HostData::deserialize(self.spec.get(HOST_DATA)?).ok()
+    }
+
+    /// Returns `PVC shop/data`, or `the host path /srv/media on node n1`.
+    pub fn title(&self) -> String {
+        self.host_data().map_or_else(|| format!("PVC {}", self.label()), |data| data.to_string())
+    }
+
     pub fn label(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
@@ -81,8 +113,9 @@ impl SavedVolume {
 
     /// Why this is no good copy of the claim: it was not saved, lacks files, or is not consistent.
     pub fn problem(&self) -> Option<String> {
-        let failure = self.failure.as_ref().map(|why| format!("{} was not saved: {why}", self.label()));
-        failure.or_else(|| self.totals.problem(&self.label()))
+        let name = self.host_data().map_or_else(|| self.label(), |data| format!("{} ({})", self.label(), data.path));
+        let failure = self.failure.as_ref().map(|why| format!("{name} was not saved: {why}"));
+        failure.or_else(|| self.totals.problem(&name))
     }
 
     /// How much is in a tree.

@@ -2,41 +2,31 @@
 
 use std::io;
 
-use copepod_api::{compose, join_first, resource::PERSISTENT_VOLUME_CLAIMS};
-use serde_json::Value;
+use copepod_api::{join_first, resource::PERSISTENT_VOLUME_CLAIMS};
 
 use crate::{BackupReport, BackupScope, ObjectSource, SavedVolume, images_in_use};
 
 /// How many names one line lists.
 const NAMES_MAX: usize = 5;
 
-/// Describes what the backup with this `report` has left out. `compose_pods` are the pods of Compose services.
-pub fn left_out(
-    cluster: &dyn ObjectSource,
-    scope: &BackupScope,
-    report: &BackupReport,
-    compose_pods: io::Result<Vec<Value>>,
-) -> Vec<String> {
+/// Describes what the backup with this `report` has left out.
+pub fn left_out(cluster: &dyn ObjectSource, scope: &BackupScope, report: &BackupReport) -> Vec<String> {
     let mut lines = Vec::new();
     if scope.volumes.is_none() {
         lines.push("all volumes, so this backup has no volume data; add --volumes all to save it".to_owned());
     }
     lines.extend(report.pending.iter().map(|claim| format!("{claim} has no volume yet")));
+    lines.extend(report.left_out_paths.iter().cloned());
 
     // The backup is already written, and is no worse if the cluster has stopped answering.
-    match not_selected(cluster, scope, report, compose_pods) {
+    match not_selected(cluster, scope, report) {
         Ok(more) => lines.extend(more),
         Err(error) => lines.push(format!("possibly other data, because the cluster could not be examined: {error}")),
     }
     lines
 }
 
-fn not_selected(
-    cluster: &dyn ObjectSource,
-    scope: &BackupScope,
-    report: &BackupReport,
-    compose_pods: io::Result<Vec<Value>>,
-) -> io::Result<Vec<String>> {
+fn not_selected(cluster: &dyn ObjectSource, scope: &BackupScope, report: &BackupReport) -> io::Result<Vec<String>> {
     let mut lines = Vec::new();
 
     if let Some(selector) = scope.volumes.as_ref().filter(|selector| !selector.is_everything()) {
@@ -45,16 +35,12 @@ fn not_selected(
         lines.extend(listed("the PVCs that are not selected", others.map(|claim| claim.label()).collect()));
     }
 
-    let is_saved =
-        |namespace: &str| scope.has_images && scope.volumes.as_ref().is_some_and(|selector| selector.covers(namespace));
-    let mut images = images_in_use(cluster, &|namespace| !is_saved(namespace))?;
+    let mut images = images_in_use(cluster, &|namespace| !scope.has_images_of(namespace))?;
     images.retain(|image| !report.images.iter().any(|saved| saved.is_same_as(image)));
     let mut images: Vec<String> = images.iter().map(|image| format!("{}/{}", image.namespace, image.image)).collect();
     images.sort();
     images.dedup();
     lines.extend(listed("the pushed images", images));
-
-    lines.extend(compose::left_out_of_backups(compose_pods?.into_iter()));
     Ok(lines)
 }
 
@@ -70,7 +56,7 @@ mod tests {
         pushed_images::{PUSHED_IMAGES, key_of},
         resource::DEPLOYMENTS,
     };
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -93,9 +79,9 @@ mod tests {
         }
     }
 
-    fn lines(volumes: Option<&str>, has_images: bool, pods: io::Result<Vec<Value>>) -> Vec<String> {
+    fn lines(volumes: Option<&str>, has_images: bool) -> Vec<String> {
         let volumes = volumes.map(|text| ClaimSelector::parse(text, None).unwrap());
-        left_out(&Shop, &BackupScope { volumes, has_images, hook_timeout: None }, &BackupReport::default(), pods)
+        left_out(&Shop, &BackupScope { volumes, has_images, ..BackupScope::default() }, &BackupReport::default())
     }
 
     #[test]
@@ -114,13 +100,22 @@ mod tests {
                 vec!["the PVCs that are not selected: shop/data, shop/cache", image],
             ),
         ] {
-            assert_eq!(lines(volumes, has_images, Ok(Vec::new())), expected, "{volumes:?}");
+            assert_eq!(lines(volumes, has_images), expected, "{volumes:?}");
         }
     }
 
     #[test]
     fn a_cluster_that_does_not_answer_is_not_reported_as_covered() {
-        let lines = lines(Some("all"), true, Err(io::Error::other("timed out")));
+        struct Silent;
+
+        impl ObjectSource for Silent {
+            fn objects(&self, _: &Resource, _: Option<&str>) -> io::Result<Vec<Value>> {
+                Err(io::Error::other("timed out"))
+            }
+        }
+
+        let scope = BackupScope { volumes: ClaimSelector::parse("app=db", None).ok(), ..BackupScope::default() };
+        let lines = left_out(&Silent, &scope, &BackupReport::default());
         assert_eq!(lines, ["possibly other data, because the cluster could not be examined: timed out"]);
     }
 }

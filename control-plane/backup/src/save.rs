@@ -16,7 +16,7 @@ use copepod_archive::{
     TreeEntry, TreeEntryKind, VerifiedRecord, VolumeLink, VolumeOperation, malformed,
 };
 
-use crate::{ObjectSource, SavedImage, SavedVolume, images_in_use};
+use crate::{ObjectSource, SavedImage, SavedVolume, host_paths, images_in_use};
 
 /// Ids in one record: 512 KiB.
 const IDS_AT_ONCE: usize = 16_384;
@@ -39,8 +39,25 @@ pub struct BackupScope {
     pub volumes: Option<ClaimSelector>,
     /// Whether it has the pushed images in use, of the namespaces that `volumes` covers.
     pub has_images: bool,
+    /// Whether it has the host paths of Compose services that `volumes` selects.
+    pub has_host_paths: bool,
     /// How long all hooks of one namespace may take.
     pub hook_timeout: Option<Duration>,
+}
+
+impl BackupScope {
+    pub fn is_everything(&self) -> bool {
+        self.has_images && self.has_host_paths && self.volumes.as_ref().is_some_and(ClaimSelector::is_everything)
+    }
+
+    pub fn selects(&self, volume: &SavedVolume) -> bool {
+        self.volumes.as_ref().is_some_and(|selector| volume.is_selected_by(selector))
+            && (self.has_host_paths || !volume.is_host_path())
+    }
+
+    pub fn has_images_of(&self, namespace: &str) -> bool {
+        self.has_images && self.volumes.as_ref().is_some_and(|selector| selector.covers(namespace))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -49,6 +66,8 @@ pub struct BackupReport {
     pub images: Vec<SavedImage>,
     /// Selected claims that have never had a volume, and so have nothing to lose.
     pub pending: Vec<String>,
+    /// Describes the host paths that are not in `volumes`.
+    pub left_out_paths: Vec<String>,
     /// The selector, if it matches no claim. That is a mistake more often than not.
     pub idle_selector: Option<String>,
 }
@@ -68,6 +87,10 @@ impl BackupReport {
                 Some(_) => report.volumes.push(volume),
             }
         }
+        let (paths, left_out) = host_paths::select(source, selector, scope.has_host_paths)?;
+        report.volumes.extend(paths);
+        report.left_out_paths = left_out;
+
         let is_idle = report.volumes.is_empty() && report.pending.is_empty() && !selector.is_everything();
         report.idle_selector = is_idle.then(|| selector.as_str().to_owned());
         Ok(report)
@@ -151,6 +174,10 @@ impl<'a> VolumeSaver<'a> {
 
     /// Saves the first of the volumes that are left, and fills in how it went. It may reorder the others.
     pub fn save_first(&mut self, left: &mut [SavedVolume], sink: &mut dyn VolumeSink) -> io::Result<()> {
+        if left[0].failure.is_some() {
+            return Ok(());
+        }
+
         let mut group = match self.group.take().map_or_else(|| self.open(left), Ok) {
             Ok(group) => group,
             Err(error) => {
@@ -187,7 +214,8 @@ impl<'a> VolumeSaver<'a> {
         let SaveGreeting { node, companions, .. } = greeting?;
         let mut n_volumes = 1;
         for index in 1..left.len() {
-            if left[index].namespace == left[0].namespace && companions.contains(&left[index].uid) {
+            let other = &left[index];
+            if other.namespace == left[0].namespace && other.failure.is_none() && companions.contains(&other.uid) {
                 left[n_volumes..=index].rotate_right(1);
                 n_volumes += 1;
             }

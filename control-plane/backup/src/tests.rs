@@ -144,7 +144,12 @@ impl BackupSource for Cluster {
 }
 
 fn all() -> BackupScope {
-    BackupScope { volumes: ClaimSelector::parse("all", None).ok(), has_images: true, hook_timeout: None }
+    BackupScope {
+        volumes: ClaimSelector::parse("all", None).ok(),
+        has_images: true,
+        has_host_paths: true,
+        hook_timeout: None,
+    }
 }
 
 fn noise(n_bytes: usize) -> Vec<u8> {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use copepod_api::json::set_field;
-use copepod_api::{Object, Status, Timestamp, resource::BACKUP_SCHEDULES, time};
+use copepod_api::{Object, Status, Timestamp, backups::host_data::saves_host_paths, resource::BACKUP_SCHEDULES, time};
 use copepod_base::{lock, task};
 use futures::{
     StreamExt,
@@ -115,6 +115,7 @@ async fn back_up(backups: &Arc<ClusterBackups>, schedule: &Object, elected: Inst
         schedule: schedule.key.name().to_owned(),
         spec,
         n_kept: timing::n_kept(value, now),
+        has_host_paths: saves_host_paths(value) == Some(true),
         has_repository: timing::has_repository(value),
     };
     let (began, n_retries) = (time::rfc3339(now), timing::retries(value, now));

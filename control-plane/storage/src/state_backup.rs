@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{
     ClusterGeneration, CollectMap, EncodedObject, Key, Object, Op, Precondition, Timestamp,
-    backups::RESTORES_NAMESPACE,
+    backups::{RESTORES_NAMESPACE, host_data::AWAITED_PATHS_ANNOTATION},
     json::set_field,
     resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     volume_state::{ClaimEdit, ClaimMarks, RestoreHold},
@@ -235,7 +235,8 @@ fn prepare(
 
     let mut schedules = Vec::new();
     let view = crate::restored_state::forget_operations(absent_nodes::mark(saved, now)?)?;
-    let view = hold_back(view, claims, &mut schedules)?;
+    let awaited_paths = awaited_paths(&view, claims)?;
+    let view = hold_back(view, claims, &awaited_paths, &mut schedules)?;
     let (mut view, jobs) = unfinished_jobs::end(view, purpose, now)?;
 
     if purpose == RestorePurpose::Rehearsal {
@@ -247,16 +248,39 @@ fn prepare(
     Ok((view, StoppedWork { schedules, jobs }))
 }
 
+/// Returns the value of `AWAITED_PATHS_ANNOTATION`: the host paths of the state that may have files in the backup.
+fn awaited_paths(view: &View, claims: &[SavedVolume]) -> io::Result<String> {
+    // The list at the start of a backup file has neither dates nor totals.
+    let with_files = claims.iter().filter(|it| it.failure.is_none() && (it.taken.is_none() || it.totals.n_entries > 0));
+    let mut saved = Vec::from_iter(with_files.filter_map(SavedVolume::host_data));
+    if !saved.is_empty() {
+        let used = copepod_backup::host_data_of(&ViewObjects(view.clone()))?;
+        saved.retain(|data| used.iter().any(|it| it.awaited_line() == data.awaited_line()));
+    }
+    Ok(Vec::from_iter(saved.iter().map(|data| data.awaited_line())).join("\n"))
+}
+
 /// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules
 /// would save those. Also marks it as restored, so that it never prunes the backups of its original.
-fn hold_back(view: View, claims: &[SavedVolume], suspended: &mut Vec<String>) -> Result<View, TxnError> {
+fn hold_back(
+    view: View,
+    claims: &[SavedVolume],
+    awaited_paths: &str,
+    suspended: &mut Vec<String>,
+) -> Result<View, TxnError> {
     let put = |object: &Object, change: &dyn Fn(&mut Value)| {
         let mut value = object.value().clone();
         change(&mut value);
         Op::Put { key: object.key.clone(), body: EncodedObject::encode(&value), expect: Precondition::Present }
     };
     let namespace = view.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));
-    let mut ops = Vec::from_iter(namespace.map(|it| put(it, &|it| ClusterLineage::branch(it, Timestamp::now()))));
+    let mark = |namespace: &mut Value| {
+        ClusterLineage::branch(namespace, Timestamp::now());
+        if !awaited_paths.is_empty() {
+            set_field(namespace, ["metadata", "annotations", AWAITED_PATHS_ANNOTATION], awaited_paths.into());
+        }
+    };
+    let mut ops = Vec::from_iter(namespace.map(|it| put(it, &mark)));
     for claim in claims {
         let stored = view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, claim.namespace.as_str(), claim.name.as_str()));
         let hold = |claim: &mut Value| ClaimEdit::new().restore(Some(RestoreHold::IfLost)).apply(claim);

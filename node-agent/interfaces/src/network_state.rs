@@ -8,7 +8,7 @@ use std::{
 };
 
 use copepod_api::{
-    backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE},
+    backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE, host_data::AWAITED_PATHS_ANNOTATION},
     cidr::Ipv4Net,
     node::mesh::NodeMeshInfo,
 };
@@ -92,6 +92,13 @@ impl ClusterNetworkState {
     pub fn is_rehearsal(&self) -> bool {
         let annotations = self.namespaces.get(RESTORES_NAMESPACE).and_then(|it| it.metadata.annotations.as_ref());
         annotations.is_some_and(|annotations| annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
+
+    /// Lists the namespace and the path of each host path that a restored cluster expects from its backup.
+    pub fn awaited_host_paths(&self) -> Vec<(&str, &str)> {
+        let annotations = self.namespaces.get(RESTORES_NAMESPACE).and_then(|it| it.metadata.annotations.as_ref());
+        let list = annotations.and_then(|annotations| annotations.get(AWAITED_PATHS_ANNOTATION));
+        list.into_iter().flat_map(|list| list.lines()).filter_map(|line| line.split_once(':')).collect()
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod backup;
 mod hooks;
+mod host_paths;
 mod moves;
 mod orders;
 mod restore;
@@ -199,6 +200,7 @@ fn carry_out(
             return storage.check_absent(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }
         VolumeOperation::Order => return orders::answer(transfers, ticket, link, gone),
+        VolumeOperation::Inspect => return link.send_document(&host_paths::inspect(transfers, &request.place)?),
         VolumeOperation::PullImages => return orders::pull_images(transfers, link),
     };
 
@@ -230,6 +232,7 @@ fn root_of(transfers: &VolumeTransfers, place: &VolumePlace) -> io::Result<PathB
         VolumePlace::Local { handle } => copepod_volumes::own_volume(transfers.storage.dir(), handle)
             .ok_or_else(|| io::Error::other("spec.csi.volumeHandle of its volume is not a valid directory name")),
         VolumePlace::Path { path } => Ok(path.into()),
+        VolumePlace::HostPath { path, .. } => host_paths::root(transfers, path),
         VolumePlace::Mounted { pod, path } => {
             let mut of_driver = transfers.csi.mounts_of(pod).into_iter();
             let root = match of_driver.find(|mount| mount.ends_with(path)) {

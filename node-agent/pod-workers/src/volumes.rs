@@ -27,7 +27,9 @@ use k8s_openapi::api::core::v1::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoints::PodCheckpoints, configuration::PodConfiguration, rehearsal, writers::VolumeWriters};
+use crate::{
+    awaited_paths, checkpoints::PodCheckpoints, configuration::PodConfiguration, rehearsal, writers::VolumeWriters,
+};
 
 /// After this time, and again at this interval, a volume that is still being prepared is reported.
 const STALL_INTERVAL: Duration = Duration::from_secs(30);
@@ -97,6 +99,9 @@ impl PodVolumes {
         let current = progress.clone();
         let work = move || {
             let config = PodConfiguration { view: &self.view.current(), pod: &pod, volumes: &published };
+            if !self.node.is_simulated && !self.checkpoints.is_running(&pod_ref(&pod)) {
+                awaited_paths::check(&config.view.network().awaited_host_paths(), &pod)?;
+            }
             let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images, current: &current };
             let version = Timestamp::now().as_nanosecond().to_string();
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();

@@ -287,9 +287,12 @@ impl LocalVolumes {
             return copepod_volumes::own_volume(&self.dir, handle).is_some_and(|path| !path.exists());
         }
         let path = spec.host_path.as_ref().map(|it| &it.path).or(spec.local.as_ref().map(|it| &it.path));
-        path.is_some_and(|path| {
-            is_vacant(Path::new(path)).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
-        })
+        path.is_some_and(|path| LocalVolumes::has_no_files(Path::new(path)))
+    }
+
+    /// Returns whether a path of the machine is missing, or is an empty directory.
+    pub fn has_no_files(path: &Path) -> bool {
+        is_vacant(path).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Sets the directory of a deleted volume aside, unless it is empty or was meant to end with its pod.

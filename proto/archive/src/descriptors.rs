@@ -2,7 +2,10 @@
 
 use std::{
     io,
-    os::fd::{AsFd, AsRawFd, OwnedFd},
+    os::{
+        fd::{AsFd, AsRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
     path::{Path, PathBuf},
 };
 
@@ -16,6 +19,15 @@ use nix::{
 pub(crate) fn open_root(path: &Path) -> io::Result<OwnedFd> {
     let opened = open(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty());
     opened.map_err(|error| crate::about(path.display())(error.into()))
+}
+
+/// Opens the directory that has the top entries of a tree. If `root` is a regular file, that is its parent, of which the
+/// tree has only the entry with the returned name.
+pub(crate) fn open_tree(root: &Path) -> io::Result<(OwnedFd, Option<Vec<u8>>)> {
+    match (open_root(root), root.parent().zip(root.file_name())) {
+        (Err(_), Some((parent, name))) if root.is_file() => Ok((open_root(parent)?, Some(name.as_bytes().to_vec()))),
+        (opened, _) => Ok((opened?, None)),
+    }
 }
 
 fn open_entry(directory: impl AsFd, name: &[u8], flags: OFlag) -> nix::Result<OwnedFd> {

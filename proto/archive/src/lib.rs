@@ -55,8 +55,9 @@ pub use sizes::{has_reflinks, space_freed_by, space_of_record};
 pub use snapshot::TreeSnapshot;
 pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};
 pub use transfer::{
-    CompanionVolume, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions, RoundRequest, SaveGreeting, SaveTimes,
-    VolumeOperation, VolumePlace, VolumeTransfer, check_overwrite, read_known, receive_tree, send_tree,
+    CompanionVolume, HostPathFiles, HostPathState, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions,
+    RoundRequest, SaveGreeting, SaveTimes, VolumeOperation, VolumePlace, VolumeTransfer, check_overwrite, read_known,
+    receive_tree, send_tree,
 };
 pub use verifier::{RecordSource, RecordVerifier, VerifiedRecord};
 pub use version::{has_files, tree_version};

@@ -12,7 +12,11 @@
 //! A file that is sent ahead is its chunks, and then a `Known` record with its fingerprint, or an empty one if it changed
 //! meanwhile. The tree refers to it as to a file of the backup before.
 
-use std::{io, path::Path};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+};
 
 use copepod_api::{Gate, standby::StandbyRound};
 use serde::{Deserialize, Serialize};
@@ -106,6 +110,30 @@ pub struct NodeRoom {
     pub takes_ahead: bool,
 }
 
+/// A node's answer to `VolumeOperation::Inspect`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum HostPathState {
+    Missing,
+    /// A socket, a device or a directory of the system, which is neither saved nor replaced.
+    System,
+    Files(HostPathFiles),
+}
+
+/// A host path that is a directory or a regular file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HostPathFiles {
+    /// The path without symbolic links.
+    pub real_path: PathBuf,
+    /// The mount points within it, whose files are not saved with it.
+    pub mounts: Vec<PathBuf>,
+    pub is_file: bool,
+    pub is_empty: bool,
+    /// The namespace, project and name of each Compose service that has a pod running on it.
+    pub users: BTreeSet<[String; 3]>,
+}
+
 /// What the source of a round reads first.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -125,6 +153,8 @@ pub enum VolumePlace {
     Local { handle: String },
     /// A directory of the machine.
     Path { path: String },
+    /// A directory or file of the machine that Compose services mount without a PVC. The tree of a file has only that file.
+    HostPath { path: String, is_file: bool },
     /// A mount below the directory of a pod.
     Mounted { pod: String, path: String },
 }
@@ -182,6 +212,8 @@ pub enum VolumeOperation {
     Order,
     /// The same for a `Document` with images that the node is to pull.
     PullImages,
+    /// The node answers with the `HostPathState` of a `VolumePlace::HostPath`.
+    Inspect,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -260,8 +292,9 @@ pub fn read_known(link: &mut VolumeLink) -> io::Result<KnownIds> {
 
 /// Refuses a restore into `root`, which need not exist, that would replace files unasked.
 pub fn check_overwrite(root: &Path, options: &RestoreOptions) -> io::Result<()> {
-    if root.exists() && !options.overwrite && !is_vacant(root).map_err(about(root.display()))? {
-        return Err(io::Error::other("it has files; --overwrite replaces them"));
+    if root.exists() && !options.overwrite && (root.is_file() || !is_vacant(root).map_err(about(root.display()))?) {
+        let advice = "to replace them, add --overwrite; to keep them, choose another directory with --to-directory";
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{} has files; {advice}", root.display())));
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use crate::{
     ArchiveRecord, ContentId, FileTime, InodeAttributes, TreeEntry, TreeEntryKind, about,
     checker::{DEPTH_MAX, ENTRIES_MAX, STAGING, shown, too_many_entries},
     consistency::CHANGED_WHILE_READ,
-    descriptors::{ListedEntry, listed_entries, open_root, path_of, pin, reopen_directory},
+    descriptors::{ListedEntry, listed_entries, open_tree, path_of, pin, reopen_directory},
     file_status::FileStatus,
     selection::TreeSelection,
 };
@@ -102,10 +102,14 @@ pub(crate) fn walk_selected(
     selection: &TreeSelection,
     observer: &mut dyn WalkObserver,
 ) -> io::Result<()> {
-    let root = File::from(open_root(root)?);
+    let (root, only_file) = open_tree(root)?;
+    let root = File::from(root);
     let found = observer.status_of(&root)?;
 
     let mut walk = Walk { observer, settled, path: Vec::new(), inodes: HashMap::new(), n_entries: 0 };
+    if let Some(name) = only_file {
+        return walk.single_file(&root, found.dev(), name);
+    }
     let (root, names) = walk.open_directory(&root, selection)?;
     walk.directory(&root, &found, names, selection)
 }
@@ -160,6 +164,18 @@ impl Walk<'_> {
             }
             self.path.pop();
         }
+        self.observer.visit(ArchiveRecord::Up, None)
+    }
+
+    /// Visits a tree that has one file. Its root has fixed attributes, because other files change those of `parent`.
+    fn single_file(&mut self, parent: &File, device: u64, name: Vec<u8>) -> io::Result<()> {
+        let attributes = InodeAttributes { mode: 0o755, ..InodeAttributes::default() };
+        self.visit_entry(TreeEntry { name: Vec::new(), kind: TreeEntryKind::Directory, inode: 0, attributes }, None)?;
+
+        self.path.push(name);
+        self.observer.arrive(&self.path);
+        self.step(parent, device, true, &TreeSelection::All)?;
+        self.path.pop();
         self.observer.visit(ArchiveRecord::Up, None)
     }
 

@@ -9,6 +9,7 @@ mod consistent_backups;
 mod deleted_namespaces;
 mod drains;
 mod early_warnings;
+mod host_path_backups;
 pub(crate) mod installed;
 mod keys;
 mod log_level;
@@ -46,7 +47,7 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: kept}, data: {a: b}}");
     let file = cluster.directory().join("cluster.backup");
     let path = file.display().to_string();
-    cluster.ok(&["backup", &path]);
+    cluster.ok(&["backup", &path, "--volumes", "none"]);
     assert_eq!(fs::metadata(&file).expect("a backup").permissions().mode() & 0o777, 0o600);
     let told = cluster.ok(&["backup", "verify", &path]);
     assert!(told.contains("objects of cluster") && told.contains("all well"), "{told}");

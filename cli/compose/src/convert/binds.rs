@@ -6,6 +6,7 @@ pub(super) mod tracked;
 use std::{collections::BTreeSet, path::Path};
 
 use copepod_api::{
+    backups::host_data::NO_BACKUP_ANNOTATION,
     compose::copies::CopyLayout,
     json::{list_at, text_at},
 };
@@ -54,12 +55,9 @@ pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
 pub(super) fn add(project: &mut Project, pod: &mut Pod, mount: ServiceMount) -> Checked {
     let (at, written) = (mount.at, mount.source);
     let Some(own) = of_project(project, &mount)? else {
-        if mount.extension.is_some() {
-            return Err(at.message("x-copepod does not apply to a path of the node; use a named volume with `seed`"));
-        }
         pod.is_exclusive |= mount.is_writable();
-        mounts::attach(pod, of_node(project, at, &at.resolve(written, project.host)?), mount.fields);
-        return Ok(());
+        let volume = mounts::attach(pod, of_node(project, at, &at.resolve(written, project.host)?), mount.fields);
+        return configure_path_of_node(pod, &volume, mount.extension);
     };
     let bind = project.binds.iter().find(|bind| bind.key == own.key).cloned().unwrap_or(own);
 
@@ -114,12 +112,24 @@ pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Valu
                  cluster in {shown}; use `copepod top` or `copepod backup` instead"
             ),
         );
-    } else if copepod_api::compose::is_data_path(&shown) {
-        let advice = "use a named volume or a relative path to include it";
-        project.warn(at, format!("{shown} is a path of the pod's node (hostPath), and is not in backups; {advice}"));
     }
 
     json!({"hostPath": {"path": shown}})
+}
+
+/// Applies the `x-copepod` of a path of the node, which the pod has as `volume`.
+pub(super) fn configure_path_of_node(pod: &mut Pod, volume: &str, extension: Option<&YamlNode>) -> Checked {
+    let Some(extension) = extension else { return Ok(()) };
+    if !extension.is_map() {
+        return Err(extension.expected("a mapping"));
+    }
+    if let Some(other) = extension.children().iter().find(|child| *child.key != *"backup") {
+        return Err(other.message("a path of the node takes only x-copepod.backup; use a named volume with `seed`"));
+    }
+    if !extension.flag("backup", true)? {
+        pod.annotate(NO_BACKUP_ANNOTATION, volume);
+    }
+    Ok(())
 }
 
 /// Returns whether programs read a path to discover Docker's containers or volumes. One volume's directory is just data.

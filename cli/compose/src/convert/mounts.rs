@@ -153,8 +153,12 @@ fn add_volume(project: &mut Project, pod: &mut Pod, owner: &YamlNode, mount: Ser
     };
     pod.is_exclusive |= mount.kind == "volume" && mount.is_writable() && source["emptyDir"].is_null();
     let is_in_memory = source["emptyDir"]["medium"] == "Memory";
+    let is_of_node = source["hostPath"].is_object();
     let name = attach(pod, source, mount.fields);
-    if mount.kind == "tmpfs" {
+    if is_of_node {
+        let volume = project.definition("volumes", mount.source, at)?;
+        binds::configure_path_of_node(pod, &name, volume.get("x-copepod"))?;
+    } else if mount.kind == "tmpfs" {
         tmpfs::configure(project, pod, at, &name, &tmpfs::long_options(at)?)?;
     } else if is_in_memory {
         // Unlike a tmpfs mount, a named volume allows programs by default.
@@ -227,7 +231,9 @@ fn named(project: &mut Project, volume: &YamlNode) -> Checked<Value> {
     let option = |name: &str| options.split(',').find_map(|option| option.strip_prefix(name));
     let device = driver.text_at("device")?.unwrap_or_default();
     match (driver.text_at("type")?, device.split_once(':')) {
-        _ if volume.peek("x-copepod").is_some() => Err(volume.message("x-copepod cannot be combined with driver_opts")),
+        _ if volume.peek("x-copepod").is_some() && option("bind").is_none() => {
+            Err(volume.message("x-copepod cannot be combined with driver_opts"))
+        }
         (Some("tmpfs"), _) => tmpfs::source(driver, options),
         (Some("nfs" | "nfs4"), Some((server, path))) => {
             let is_lost = |it: &&str| !["", "ro", "rw"].contains(it) && !it.starts_with("addr=");

@@ -1,6 +1,6 @@
 //! Devices, GPUs, `host-gateway` and sysctls.
 
-use copepod_api::compose::machine::MachineTie;
+use copepod_api::{backups::host_data::HostData, compose::machine::MachineTie};
 
 use super::*;
 
@@ -39,6 +39,22 @@ fn a_device_has_a_source_a_target_and_permissions() {
         assert_eq!(spec["volumes"], json!([{"name": name, "hostPath": {"path": "/dev/dri"}}]));
         assert_eq!(spec["containers"][0]["volumeMounts"], json!([{"name": name, "mountPath": target}]));
     }
+}
+
+#[test]
+fn a_path_of_the_node_can_opt_out_of_backups() {
+    let saved = |extension: &str| {
+        let (made, messages) = deployment(
+            &[],
+            &format!("volumes: ['/srv/db:/db', {{type: bind, source: /srv/films, target: /films{extension}}}]"),
+        );
+        let paths = HostData::of_pod(&made["spec"]["template"], "", "").into_iter().map(|data| data.path);
+        Vec::from_iter(paths).join(" ") + &messages
+    };
+
+    assert_eq!(saved(""), "/srv/db /srv/films");
+    assert_eq!(saved(", x-copepod: {backup: false}"), "/srv/db");
+    assert!(saved(", x-copepod: {size: 1Gi}").contains("takes only x-copepod.backup"));
 }
 
 #[test]

@@ -124,6 +124,9 @@ impl BackupSource for RemoteCluster {
             Some(why) => eprintln!("{}: not saved: {why}", volume.label()),
             None => eprintln!("{}: {amount} from node {}, {new} stored", volume.label(), volume.node),
         }
+        if let Some(data) = volume.host_data() {
+            eprintln!("  {data}");
+        }
         if volume.failure.is_none() {
             eprintln!("  {}", volume.totals.consistency());
         }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use copepod_api::{
+    backups::host_data::HostData,
     hazards::{Hazard, HazardId, HazardKind},
     volume_operations::OperationSpec,
 };
@@ -19,6 +20,7 @@ use copepod_client::{error::CliResult, output::plain};
 
 use super::{
     choice::OpenedBackup,
+    host_paths,
     outcomes::{OutcomePrinter, VolumeOutcome, check_saved, next_volume},
     upload::RestoreUpload,
     volumes::VolumeRestore,
@@ -35,6 +37,8 @@ pub(super) enum VolumePlan {
     RefuseUnlessEmpty(io::Error),
     /// The operation for this volume alone.
     Restore(Box<OperationSpec>),
+    /// It goes to this path of a node, without an operation.
+    HostPath(Box<HostData>),
 }
 
 pub(super) struct RestoreBatch<'a> {
@@ -114,6 +118,11 @@ impl<'a> RestoreBatch<'a> {
         batch
     }
 
+    /// Adds the plans of host paths, by their labels.
+    pub fn add_host_paths(&mut self, plans: Vec<(String, VolumePlan)>) {
+        self.plans.extend(plans);
+    }
+
     /// Lists the hazards of all groups. The batch may run only once they are accepted, because it then restarts pods.
     pub fn review(&mut self, backup: &OpenedBackup) -> Vec<Hazard> {
         let mut hazards = Vec::new();
@@ -165,8 +174,17 @@ impl<'a> RestoreBatch<'a> {
 
     fn read_volumes(&mut self, reader: &mut dyn BackupReader, printer: &mut OutcomePrinter<'_>) -> CliResult {
         while let Some(saved) = next_volume(reader)? {
-            if let Some(plan) = self.plans.remove(&saved.label()) {
-                printer.print(&saved, check_saved(saved.failure.as_ref()).and_then(|()| leave(plan, reader)));
+            match self.plans.remove(&saved.label()) {
+                Some(VolumePlan::HostPath(target)) => {
+                    let sent = host_paths::send(self.restore, reader, &saved, &target);
+                    self.restored.extend(sent.is_ok().then(|| saved.label()));
+                    printer
+                        .print(&saved, sent.map(|totals| VolumeOutcome::Read(totals, format!("restored to {target}"))));
+                }
+                Some(plan) => {
+                    printer.print(&saved, check_saved(saved.failure.as_ref()).and_then(|()| leave(plan, reader)))
+                }
+                None => (),
             }
 
             let Some(group) = self.groups.iter_mut().find(|group| group.labels.contains(&saved.label())) else {
@@ -284,7 +302,7 @@ fn leave(plan: VolumePlan, reader: &mut dyn BackupReader) -> io::Result<VolumeOu
             Ok(VolumeOutcome::Skipped("it is empty, and so is its backup".to_owned()))
         }
         VolumePlan::Refuse(refusal) | VolumePlan::RefuseUnlessEmpty(refusal) => Err(refusal),
-        VolumePlan::Restore(_) => Err(io::Error::other("it is in no operation")),
+        VolumePlan::Restore(_) | VolumePlan::HostPath(_) => Err(io::Error::other("it is in no operation")),
     }
 }
 

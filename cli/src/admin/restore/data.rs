@@ -28,6 +28,7 @@ use super::{
     batch::{self, RestoreBatch, VolumePlan},
     choice::{BackupChoice, OpenedBackup, RestoreScope},
     deleted::{self, FormerClaim},
+    host_paths::HostPathRestore,
     images::{self, ImageRestore},
     lost_nodes::{self, LostNodes},
     outcomes::{check_saved, first_error},
@@ -88,7 +89,8 @@ impl DataRestore {
         let deleted = self.deleted_claims(&mut backup, &lineage)?;
         let saved_groups = self.saved_groups(&mut backup, &selected);
         self.check_none_busy(&selected, &deleted)?;
-        let lost = self.plan_lost_nodes(&mut backup, &deleted)?;
+        let mut paths = HostPathRestore::new(&self.volumes, &self.selector, &backup, !self.lost_nodes.is_empty())?;
+        let (lost, path_plans) = self.plan_lost_nodes(&mut backup, &deleted, &mut paths)?;
 
         let plan = |backup: &OpenedBackup, without: &[String]| -> CliResult<_> {
             let storage = self.storage(&selected, without)?;
@@ -100,18 +102,22 @@ impl DataRestore {
         let obtain_consent = |hazards| cluster.runtime.block_on(cluster.client.obtain_consent(hazards));
         if !lost.is_empty() {
             let (_, mut preview) = plan(&backup, &lost.names)?;
-            obtain_consent([lost.hazards.clone(), preview.review(&backup)].concat())?;
+            obtain_consent([lost.hazards.clone(), preview.review(&backup), paths.downtime()].concat())?;
             if !self.volumes.options.check {
                 lost.give_up(&self.volumes)?;
             }
         }
         let (storage, mut batch) = plan(&backup, &[])?;
-        obtain_consent(batch.review(&backup)).map_err(|error| lost.explain_late_refusal(error))?;
+        batch.add_host_paths(path_plans);
+        let hazards = [batch.review(&backup), paths.downtime()].concat();
+        obtain_consent(hazards).map_err(|error| lost.explain_late_refusal(error))?;
 
         let wanted = images::of_named_namespaces(&mut backup, &self.selector);
         // Pods whose volumes come back should find their images, but a file has those last.
         let images_first = backup.is_repository.then(|| self.restore_images(&mut backup, &wanted));
+        paths.stop_services()?;
         let volumes = batch.run(&mut backup);
+        let started = paths.finish(&batch.restored);
         let images = images_first.unwrap_or_else(|| self.restore_images(&mut backup, &wanted));
         let found = match &images {
             Ok(0) if self.lost_nodes.is_empty() && lost.is_empty() => backup.check_has_claims(&self.selector),
@@ -124,7 +130,7 @@ impl DataRestore {
         }
         self.print_next_steps(&storage)?;
         let kept = self.check_kept(&batch.restored, &storage);
-        first_error([lost.check_none_left(), volumes, kept, images.map(drop), unsaved, found])
+        first_error([lost.check_none_left(), volumes, started, kept, images.map(drop), unsaved, found])
     }
 
     /// A namesake counts even if it has no backup, because the user may mean that one. It does not count if it is the target.
@@ -200,7 +206,7 @@ impl DataRestore {
             let is_gone = failure_of(saved).is_some() && deleted.contains_key(&label);
             lost.has(&label) || is_named && !lost.has_settled(&label) && !is_gone
         };
-        let chosen = backup.reader.claims().into_iter().filter(is_chosen);
+        let chosen = backup.reader.claims().into_iter().filter(|saved| !saved.is_host_path() && is_chosen(saved));
         chosen.map(|saved| (saved.clone(), plan(&saved).unwrap_or_else(VolumePlan::Refuse))).collect()
     }
 
@@ -267,8 +273,10 @@ impl DataRestore {
         }))
     }
 
+    /// Returns the selected PVCs, without the host paths.
     fn selected(&self, backup: &OpenedBackup) -> Vec<SavedVolume> {
-        backup.reader.claims().into_iter().filter(|saved| saved.is_selected_by(&self.selector)).collect()
+        let claims = backup.reader.claims().into_iter().filter(|saved| !saved.is_host_path());
+        claims.filter(|saved| saved.is_selected_by(&self.selector)).collect()
     }
 
     fn is_by_need(&self) -> bool {
@@ -350,25 +358,35 @@ impl DataRestore {
         format!("to bring it back: {} -n {namespace} --volumes metadata.name={name}", self.choice.command())
     }
 
-    /// Returns the nodes whose volumes go elsewhere.
-    fn plan_lost_nodes(&self, backup: &mut OpenedBackup, deleted: &BTreeMap<String, &str>) -> CliResult<LostNodes> {
+    /// Returns the nodes whose volumes go elsewhere, and the plans of all host paths, which depend on that.
+    fn plan_lost_nodes(
+        &self,
+        backup: &mut OpenedBackup,
+        deleted: &BTreeMap<String, &str>,
+        paths: &mut HostPathRestore<'_>,
+    ) -> CliResult<(LostNodes, Vec<(String, VolumePlan)>)> {
+        let (is_named, command) = (!self.lost_nodes.is_empty(), self.choice.command());
+        let unmoved = paths.unmoved();
         let mut lost = match () {
-            () if !self.lost_nodes.is_empty() => LostNodes::named(&self.volumes, &self.lost_nodes)?,
-            () if self.is_whole_cluster() => LostNodes::found(&self.volumes)?,
+            () if is_named => LostNodes::named(&self.volumes, &self.lost_nodes, &paths.nodes())?,
+            () if self.is_whole_cluster() => LostNodes::found(&self.volumes, &unmoved)?,
             () => LostNodes::default(),
         };
-        if lost.is_empty() {
-            return Ok(lost);
+        if !lost.is_empty() {
+            deleted.iter().for_each(|(label, why)| lost.strand(label, why));
+            lost.plan(&self.volumes, backup, &unmoved)?;
         }
-        deleted.iter().for_each(|(label, why)| lost.strand(label, why));
-        lost.plan(&self.volumes, backup)?;
+        let plans = paths.plan(&lost, is_named, &command);
+        lost.hazards.extend(paths.losses(&lost.names));
 
         // Without a hazard there is no question, and the restore does not need to delete nodes that nobody has chosen.
-        if lost.hazards.is_empty() && self.lost_nodes.is_empty() && !self.accepts_lost_nodes {
+        if !lost.is_empty() && lost.hazards.is_empty() && !is_named && !self.accepts_lost_nodes {
             eprintln!("note: no node is given up; start them, or if they are gone for good, use {}", lost.as_flags());
-            return Ok(LostNodes::default());
+            let none = LostNodes::default();
+            let plans = paths.plan(&none, false, &command);
+            return Ok((none, plans));
         }
-        Ok(lost)
+        Ok((lost, plans))
     }
 
     /// Returns how many of the cluster's images the backup has.

@@ -93,7 +93,8 @@ impl DirectoryRestore {
         // Closed to other users: the files keep their owners and modes, set-user-id included.
         create_private_directory(&root)?;
         let totals = copepod_backup::extract_volume(backup, &root)?;
-        Ok(VolumeOutcome::Read(totals, format!("written to {}", root.display())))
+        let origin = volume.host_data().map(|data| format!("{data}, ")).unwrap_or_default();
+        Ok(VolumeOutcome::Read(totals, format!("{origin}written to {}", root.display())))
     }
 
     /// Writes the objects of the namespaces that are selected, either as a whole or through the PVCs `of_claims`.

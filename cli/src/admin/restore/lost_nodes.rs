@@ -10,14 +10,15 @@ use std::{
 
 use copepod_api::{
     FromJson, Timestamp,
-    backups::NOT_CONNECTED_SINCE_RESTORE,
+    backups::{NOT_CONNECTED_SINCE_RESTORE, host_data::HostData},
     hazards::{Hazard, HazardKind},
+    json::{list_at, text_at},
     persistent_volumes,
     standby::{PlannedPromotion, PromotionRequest, advise_switching_off},
     time::{format_age, rfc3339},
     volume_copies::{CopyQuery, CopyReport, CopyState, VolumeStanding},
 };
-use copepod_archive::MoveRequest;
+use copepod_archive::{MoveRequest, PlannedMove};
 use copepod_backup::SavedVolume;
 use copepod_client::{
     cluster::{
@@ -63,24 +64,29 @@ pub struct LostNodes {
     promotions: Vec<PlannedPromotion>,
     /// The PVCs on them that `plan` has dealt with, and that are not restored.
     settled: BTreeSet<String>,
+    /// Their host paths, each with the node that it goes to.
+    paths: Vec<(HostData, String)>,
     /// How many have no backup or no node to go to.
     n_left: usize,
 }
 
 impl LostNodes {
-    /// Those that the user names.
-    pub fn named(restore: &VolumeRestore, names: &[String]) -> CliResult<LostNodes> {
+    /// Those that the user names. `with_paths` are the nodes that have or had host paths.
+    pub fn named(restore: &VolumeRestore, names: &[String], with_paths: &BTreeSet<String>) -> CliResult<LostNodes> {
         let lost = LostNodes::of(restore, names.to_vec(), local_volumes(restore)?)?;
-        let is_known =
-            |name: &&String| lost.existing.contains(name) || lost.volumes.values().any(|it| it.lost_node == **name);
+        let is_known = |name: &&String| {
+            lost.existing.contains(name)
+                || with_paths.contains(*name)
+                || lost.volumes.values().any(|it| it.lost_node == **name)
+        };
         match names.iter().find(|name| !is_known(name)) {
             Some(name) => Err(CliError::new(format!("node {name} does not exist, and no volume is left on it"))),
             None => Ok(lost),
         }
     }
 
-    /// Those that have not connected since the state was restored, and deleted ones that have left volumes.
-    pub fn found(restore: &VolumeRestore) -> CliResult<LostNodes> {
+    /// Those that have not connected since the state was restored, and deleted ones that have left volumes or these paths.
+    pub fn found(restore: &VolumeRestore, paths: &[HostData]) -> CliResult<LostNodes> {
         let began = Instant::now();
         let nodes = loop {
             let nodes = restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).all())?;
@@ -92,7 +98,8 @@ impl LostNodes {
         let name = |node: &Value| node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let known: BTreeSet<String> = nodes.iter().map(name).collect();
         let volumes = local_volumes(restore)?;
-        let deleted = volumes.values().map(|volume| &volume.lost_node).filter(|node| !known.contains(*node));
+        let with_data = volumes.values().map(|volume| &volume.lost_node).chain(paths.iter().map(|data| &data.node));
+        let deleted = with_data.filter(|node| !known.contains(*node));
         let names: BTreeSet<String> =
             nodes.iter().filter(|node| is_absent(node)).map(name).chain(deleted.cloned()).collect();
         LostNodes::of(restore, names.into_iter().collect(), volumes)
@@ -135,8 +142,9 @@ impl LostNodes {
         self.n_left += 1;
     }
 
-    /// Prints what each volume would be restored from, and where. Keeps the volumes that can be.
-    pub fn plan(&mut self, restore: &VolumeRestore, backup: &mut OpenedBackup) -> CliResult {
+    /// Prints what each volume would be restored from, and where. Keeps the volumes that can be. `paths` are the
+    /// host paths that the backup has.
+    pub fn plan(&mut self, restore: &VolumeRestore, backup: &mut OpenedBackup, paths: &[HostData]) -> CliResult {
         let (client, runtime) = (&restore.cluster.client, &restore.cluster.runtime);
         let claims = backup.reader.claims().into_iter().filter(|saved| saved.failure.is_none());
         let saved: BTreeMap<String, SavedVolume> = claims.map(|saved| (saved.label(), saved)).collect();
@@ -151,6 +159,7 @@ impl LostNodes {
             backup.sources.get(label).map(|source| source.taken).or(taken).filter(|_| saved.contains_key(label))
         };
         self.plan_promotions(restore, &copies, &taken_of)?;
+        self.place_paths(restore, paths, &moves)?;
         for (label, mut volume) in std::mem::take(&mut self.volumes) {
             if let Some(VolumeStanding::Elsewhere { node, .. }) = copies.volumes.get(&volume.name) {
                 println!("{label} needs no backup: node {node} has a newer copy");
@@ -160,8 +169,12 @@ impl LostNodes {
             let source = backup.sources.get(&label);
             let taken = taken_of(&label);
             warn_of_newer_copies(&label, &volume, taken, &copies);
+            // The leader refuses a chosen node to a service whose host path stays behind, but this restore takes it along.
+            let with_path = self.paths.iter().find(|(data, _)| claim_labels(data).any(|own| own == label));
             let planned = moves.iter().find(|planned| planned.volumes.contains(&volume.name));
-            volume.node = planned.map_or(&volume.node, |planned| &planned.to).clone();
+            let planned = planned.filter(|_| with_path.is_none() || restore.node.is_none());
+            let target = with_path.map(|(_, node)| node).or(planned.map(|planned| &planned.to));
+            volume.node = target.unwrap_or(&volume.node).clone();
             let obstacle = match (saved.get(&label), copies.volumes.get(&volume.name)) {
                 (None, _) => Some(lack_of_backup(&label, backup)),
                 (_, Some(VolumeStanding::Awaited { nodes })) if !restore.options.overwrite => Some(awaited(nodes)),
@@ -195,6 +208,46 @@ impl LostNodes {
 
         self.existing.iter().for_each(|name| println!("node/{name} would be deleted, and its pods replaced"));
         Ok(())
+    }
+
+    /// Chooses one node for the host paths of each namespace and lost node, because a project keeps them together.
+    fn place_paths(&mut self, restore: &VolumeRestore, paths: &[HostData], moves: &[PlannedMove]) -> CliResult {
+        let paths = Vec::from_iter(paths.iter().filter(|data| self.names.contains(&data.node)));
+        if paths.is_empty() {
+            return Ok(());
+        }
+
+        let volumes = local_volumes(restore)?;
+        let nodes = restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).all())?;
+        let spare = nodes.iter().filter(|node| is_ready(node)).min_by_key(|node| list_at(node, "spec.taints").len());
+        let spare = spare.map(|node| text_at(node, "metadata.name").to_owned());
+
+        for data in &paths {
+            let together = paths.iter().filter(|other| other.namespace == data.namespace && other.node == data.node);
+            let claims = BTreeSet::from_iter(together.flat_map(|other| claim_labels(other)));
+
+            // The paths follow the PVCs of their services, which an earlier attempt may have restored already.
+            let mut present = claims.iter().filter_map(|label| Some(&volumes.get(label)?.node));
+            let arrived = present.find(|node| !self.names.contains(node));
+            let promotion = self.promotions.iter().find(|planned| labels(planned).any(|label| claims.contains(&label)));
+            let promoted = promotion.and_then(|planned| Some(&planned.source.as_ref()?.node));
+            let moved = moves.iter().find(|planned| {
+                planned.problem.is_none()
+                    && planned.claims.iter().any(|claim| claims.contains(&format!("{}/{claim}", planned.namespace)))
+            });
+
+            let chosen = arrived.or(promoted).or(restore.node.as_ref()).or(moved.map(|planned| &planned.to));
+            if let Some(node) = chosen.or(spare.as_ref()).cloned() {
+                self.paths.push(((*data).clone(), node));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the node that takes the place of the lost one for a host path.
+    pub fn node_for_paths(&self, data: &HostData) -> Option<&str> {
+        let found = self.paths.iter().find(|(own, _)| own.namespace == data.namespace && own.node == data.node);
+        found.map(|(_, node)| node.as_str())
     }
 
     /// Takes the volumes out of the restore whose standbys are newer than their backups, which `taken_of` dates.
@@ -303,6 +356,10 @@ impl LostNodes {
 
 fn labels(planned: &PlannedPromotion) -> impl Iterator<Item = String> {
     planned.claims.iter().map(|claim| format!("{}/{claim}", planned.namespace))
+}
+
+fn claim_labels(data: &HostData) -> impl Iterator<Item = String> {
+    data.claims.iter().map(|claim| format!("{}/{claim}", data.namespace))
 }
 
 /// The bound local volumes, by `NAMESPACE/CLAIM`.

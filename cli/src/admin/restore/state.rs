@@ -132,7 +132,7 @@ fn unmet_needs(backup: &mut OpenedBackup, claims: &[SavedVolume]) -> CliResult<V
         images.push(image);
     }
     let present = deleted::claim_uids(&state).context("the saved state")?;
-    for claim in claims.iter().filter(|claim| !present.contains(&claim.uid)) {
+    for claim in claims.iter().filter(|claim| !claim.is_host_path() && !present.contains(&claim.uid)) {
         backup.sources.remove(&claim.label());
     }
     copepod_backup::unmet_needs(&state.objects, claims, &images).context("the saved state")

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use copepod_api::{compose, resource::PODS};
 use copepod_archive::DiskSpace;
-use copepod_backup::{ObjectSource, SavedImage, SavedVolume, size_for_people};
+use copepod_backup::{SavedImage, SavedVolume, size_for_people};
 use copepod_client::error::{CliError, CliResult, ErrorContext};
 use copepod_control_plane::{BackupSummary, RestorePurpose};
 use tokio::runtime::Handle;
@@ -46,8 +45,10 @@ pub(super) fn check_restore(
     let needed = copepod_backup::images_in_use(&state.objects, &|_| true).context("the saved state")?;
     let mut images = Vec::new();
     let of_images = check_images(&mut backup, &|image| needed.iter().any(|it| it.is_same_as(image)), &mut images);
-    let pods = state.objects.objects(&PODS, None).context("the saved state")?;
-    compose::left_out_of_backups(pods.into_iter()).iter().for_each(|line| eprintln!("warning: {line}"));
+    // It may be a socket, or missing, or left out on purpose.
+    for data in copepod_backup::unsaved_host_data(&state.objects, &volumes).context("the saved state")? {
+        eprintln!("warning: {}: the backup does not have {data}", data.namespace);
+    }
     let unmet = copepod_backup::unmet_needs(&state.objects, &volumes, &images).context("the saved state")?;
     unmet.iter().for_each(|need| eprintln!("warning: the backup is missing {need}"));
     first_error([of_volumes, of_images])?;

@@ -78,6 +78,15 @@ impl VolumeRestore {
         self.sizes.get_or_init(VolumeSizes::default).estimate(saved)
     }
 
+    /// Does the same, but fails if the old files would be discarded for a volume that has not been verified.
+    pub fn size_to_write(&self, saved: &SavedVolume) -> io::Result<DiskSpace> {
+        if !self.options.discards {
+            return Ok(self.size_of(saved));
+        }
+        let sizes = self.sizes.get_or_init(VolumeSizes::default);
+        sizes.exact(saved).map_err(copepod_archive::about("nothing was discarded"))
+    }
+
     /// Whether the volume goes to a PVC with another name.
     pub fn renames(&self) -> bool {
         self.namespace.is_some() || self.name.is_some()
@@ -104,13 +113,7 @@ impl VolumeRestore {
 
     /// Returns the operation that restores a saved claim as the flags ask.
     pub fn spec(&self, saved: &SavedVolume) -> io::Result<OperationSpec> {
-        let size = if self.options.discards {
-            let sizes = self.sizes.get_or_init(VolumeSizes::default);
-            sizes.exact(saved).map_err(copepod_archive::about("nothing was discarded"))?
-        } else {
-            self.size_of(saved)
-        };
-
+        let size = self.size_to_write(saved)?;
         let target = self.target(saved);
         let restored = RestoredClaim {
             namespace: saved.namespace.clone(),

@@ -1,14 +1,19 @@
-//! The symptoms of backups: schedules that fail or are late, damaged repositories, PVCs that no schedule protects, and
-//! a cluster that is a rehearsal.
+//! The symptoms of backups: schedules that fail or are late, damaged repositories, PVCs and host paths that no schedule
+//! protects, and a cluster that is a rehearsal.
+
+use std::{convert::Infallible, sync::Arc};
 
 use copepod_api::{
-    Key, Object, Resource, Timestamp,
+    Gate, Key, Object, Resource, Timestamp,
     backups::{
         BACKUP_ANNOTATION, BACKUP_NOT_NEEDED, ClaimSelector, OFF_MACHINE_CONDITION, REHEARSAL_NOTICE,
-        REPOSITORY_DAMAGED_CONDITION, RESTORES_NAMESPACE, SUGGESTED_DESTINATION, needs_backup,
+        REPOSITORY_DAMAGED_CONDITION, RESTORES_NAMESPACE, SUGGESTED_DESTINATION,
+        host_data::{HostData, SERVICE_KINDS, saves_host_paths},
+        needs_backup,
     },
+    compose::{HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL},
     json::{list_at, text_at},
-    resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
+    resource::{BACKUP_SCHEDULES, CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
     time::{self, SignedDuration, cron::Schedule},
 };
 use copepod_diagnosis::patch_command;
@@ -30,6 +35,7 @@ pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     found.extend(living(&BACKUP_SCHEDULES).filter_map(|schedule| damage(schedule)));
     let scopes: Vec<ScheduleScope<'_>> = living(&BACKUP_SCHEDULES).filter_map(|it| ScheduleScope::of(it)).collect();
     found.extend(living(&PERSISTENT_VOLUME_CLAIMS).filter_map(|claim| of_claim(claim, &scopes)));
+    found.extend(of_host_paths(view, &scopes));
     found
 }
 
@@ -38,6 +44,8 @@ struct ScheduleScope<'a> {
     name: &'a str,
     selector: ClaimSelector,
     protection: Protection,
+    /// Whether it saves host paths, if somebody has chosen.
+    host_paths: Option<bool>,
 }
 
 /// How well a schedule protects its PVCs, from worst to best.
@@ -71,7 +79,12 @@ impl<'a> ScheduleScope<'a> {
     fn of(schedule: &'a Object) -> Option<ScheduleScope<'a>> {
         let value = schedule.to_value();
         let selector = ClaimSelector::parse(text_at(&value, "spec.volumes"), None).ok()?;
-        Some(ScheduleScope { name: schedule.key.name(), selector, protection: Protection::of(&value) })
+        Some(ScheduleScope {
+            name: schedule.key.name(),
+            selector,
+            protection: Protection::of(&value),
+            host_paths: saves_host_paths(&value),
+        })
     }
 
     fn has(&self, claim: &Object) -> bool {
@@ -80,13 +93,12 @@ impl<'a> ScheduleScope<'a> {
     }
 }
 
-/// A schedule that selects the PVC and fails has alerts of its own.
-fn of_claim(claim: &Object, schedules: &[ScheduleScope<'_>]) -> Option<Symptom> {
-    let best = schedules.iter().filter(|schedule| schedule.has(claim)).map(|it| (it.protection, it.name)).max();
+/// Returns what is wrong with the best schedule of some data, and the `copepod backup` command that fixes it. A schedule
+/// that fails has alerts of its own.
+fn shortfall(best: Option<(Protection, &str)>) -> Option<(String, String)> {
     let off_machine = format!("schedule offsite {SUGGESTED_DESTINATION}");
-    let (message, command) = match best {
+    Some(match best {
         Some((Protection::Full, _)) => return None,
-        _ if !needs_backup(&claim.to_value()) => return None,
         Some((Protection::Suspended, name)) => {
             (format!("its data is not backed up while the schedule {name} is suspended"), format!("resume {name}"))
         }
@@ -100,7 +112,78 @@ fn of_claim(claim: &Object, schedules: &[ScheduleScope<'_>]) -> Option<Symptom> 
             off_machine,
         ),
         None => ("no backup schedule saves its data".to_owned(), off_machine),
+    })
+}
+
+/// Reports each service with a host path that is not protected, once.
+fn of_host_paths(view: &View, schedules: &[ScheduleScope<'_>]) -> Vec<Symptom> {
+    // Only the objects that matter are decoded.
+    let list = |resource: &Resource, namespace: Option<&str>| -> Result<Vec<Value>, Infallible> {
+        let objects = view.objects(resource, namespace).filter(|object| {
+            object.meta.labels.contains_key(SERVICE_LABEL)
+                || [NODES, NAMESPACES].contains(resource)
+                || *resource == CONFIG_MAPS && object.key.name().ends_with(HOST_PATHS_SUFFIX)
+        });
+        Ok(objects.map(|object| object.to_value()).collect())
     };
+    let Ok(all) = HostData::of_cluster(&list);
+
+    let mut found: Vec<Symptom> = Vec::new();
+    for data in &all {
+        let Some((message, fix)) = host_path_shortfall(view, data, schedules) else { continue };
+        let Some(workload) = first_workload(view, data) else { continue };
+        if found.iter().all(|symptom| symptom.source != workload.key) {
+            let cure = format!("{fix}. If the data needs no backup, set `x-copepod: {{backup: false}}` on its mounts");
+            let message = format!("it writes to the host path {}, and {message}", data.path);
+            found.push(Symptom::new(AlertRule::VOLUME_NOT_BACKED_UP, FindingSubject::of(workload), message, &cure));
+        }
+    }
+    found
+}
+
+/// Returns why a host path is not protected, and what to do.
+fn host_path_shortfall(view: &View, data: &HostData, schedules: &[ScheduleScope<'_>]) -> Option<(String, String)> {
+    let best = |choice: Option<bool>| {
+        let own = schedules.iter().filter(|it| it.host_paths == choice && data.is_selected_by(&it.selector));
+        own.map(|it| (it.protection, it.name)).max()
+    };
+
+    match (best(Some(true)), best(None)) {
+        (None, Some((_, name))) => Some((
+            format!("nobody has chosen whether the schedule {name} saves host paths"),
+            format!(
+                "an administrator can run `copepod backup schedule {name} --host-paths`, which uploads all their files, or \
+                 pass --no-host-paths instead"
+            ),
+        )),
+        (None, None) if best(Some(false)).is_some() => None,
+        (Some(_), _) if view.level() < Gate::HostPathBackups.level() => Some((
+            "host paths are not saved until the upgrade is finalized".to_owned(),
+            "an administrator can run `copepod upgrade finalize`".to_owned(),
+        )),
+        (saving, _) => {
+            let (message, command) = shortfall(saving)?;
+            Some((message, format!("an administrator can run `copepod backup {command}`")))
+        }
+    }
+}
+
+fn first_workload<'a>(view: &'a View, data: &'a HostData) -> Option<&'a Arc<Object>> {
+    let (project, service) = data.services.first()?;
+    let wanted = [Some(project.as_str()), Some(service.as_str())];
+    for resource in SERVICE_KINDS {
+        for workload in view.objects(&resource, Some(&data.namespace)) {
+            if [PROJECT_LABEL, SERVICE_LABEL].map(|label| workload.meta.labels.get(label)) == wanted {
+                return Some(workload);
+            }
+        }
+    }
+    None
+}
+
+fn of_claim(claim: &Object, schedules: &[ScheduleScope<'_>]) -> Option<Symptom> {
+    let best = schedules.iter().filter(|schedule| schedule.has(claim)).map(|it| (it.protection, it.name)).max();
+    let (message, command) = shortfall(best).filter(|_| needs_backup(&claim.to_value()))?;
 
     let exempt =
         patch_command(&claim.key, &json!({"metadata": {"annotations": {BACKUP_ANNOTATION: BACKUP_NOT_NEEDED}}}));

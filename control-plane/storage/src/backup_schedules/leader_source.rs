@@ -12,9 +12,7 @@ use std::{
 use copepod_api::{
     Key, Resource, Status, Timestamp,
     backups::{BackupCoverage, BackupScheduleSpec, RepositoryAccess},
-    compose,
     pushed_images::PUSHED_IMAGES,
-    resource::PODS,
 };
 use copepod_apiserver::PushedImageReader;
 use copepod_archive::{VolumeLink, VolumeOperation};
@@ -45,6 +43,7 @@ pub(super) struct BackupOrder {
     pub spec: BackupScheduleSpec,
     /// How many of the newest backups stay; zero for all.
     pub n_kept: usize,
+    pub has_host_paths: bool,
     /// The schedule has written to this destination before.
     pub has_repository: bool,
 }
@@ -101,7 +100,12 @@ impl LeaderSource {
     fn save_and_prune(&self, order: &BackupOrder, repository: &BackupRepository) -> io::Result<TakenBackup> {
         let options = &order.spec.options;
         let volumes = order.spec.selector().map_err(io::Error::other)?;
-        let scope = BackupScope { volumes, has_images: options.images, hook_timeout: options.hook_timeout() };
+        let scope = BackupScope {
+            volumes,
+            has_images: options.images,
+            has_host_paths: order.has_host_paths,
+            hook_timeout: options.hook_timeout(),
+        };
         let (id, report) = repository.save(self, &scope, &order.schedule, false)?;
         let (mut problems, mut summary) = (problems_of(&report), vec![summary_of(&report)]);
         let retention = repositories::retention(&order.spec, order.n_kept);
@@ -113,9 +117,7 @@ impl LeaderSource {
         }
 
         let cluster = ViewObjects(self.backups.store.view());
-        let pods = cluster.0.objects(&PODS, None).filter(|pod| pod.meta.labels.contains_key(compose::SERVICE_LABEL));
-        let pods = pods.map(|pod| pod.to_value()).collect();
-        let left_out = copepod_backup::left_out(&cluster, &scope, &report, Ok(pods));
+        let left_out = copepod_backup::left_out(&cluster, &scope, &report);
 
         Ok(TakenBackup {
             id,
@@ -184,7 +186,7 @@ impl BackupSource for LeaderSource {
     }
 
     fn open(&self, volume: &SavedVolume, operation: VolumeOperation) -> io::Result<VolumeLink> {
-        *lock(&self.saving) = format!("PVC {}", volume.label());
+        *lock(&self.saving) = volume.title();
         let request = VolumeRequest::of(volume, None, operation);
         let (from_node, to_node) = self.wait(async {
             loop {

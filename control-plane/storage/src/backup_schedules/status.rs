@@ -151,7 +151,8 @@ fn set_condition(conditions: &mut Vec<Value>, schedule: &Object, [type_, status,
 
 /// Tells the owners of the PVCs of which a backup has no good copy.
 pub(super) async fn report_to_claims(backups: &ClusterBackups, volumes: &[SavedVolume]) {
-    for (volume, problem) in volumes.iter().filter_map(|it| Some((it, it.problem()?))).take(CLAIM_EVENTS_MAX) {
+    let claims = volumes.iter().filter(|volume| !volume.is_host_path());
+    for (volume, problem) in claims.filter_map(|it| Some((it, it.problem()?))).take(CLAIM_EVENTS_MAX) {
         let SavedVolume { namespace, name, uid, .. } = volume;
         let claim = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "uid": uid,

@@ -9,7 +9,9 @@ use std::{collections::BTreeSet, io};
 
 use bytes::Bytes;
 use copepod_api::{
-    Status, StatusResult,
+    Gate, Status, StatusResult,
+    backups::host_data::HostData,
+    compose::SERVICE_LABEL,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod},
     persistent_volumes,
     resource::{NODES, PODS},
@@ -40,13 +42,23 @@ pub struct VolumeRequest {
     pub uid: String,
     /// The node, for a directory that several have.
     pub node: Option<String>,
+    /// Set if this is about a host path of Compose services, whose name in backups is then `claim`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_data: Option<HostData>,
     pub operation: VolumeOperation,
 }
 
 impl VolumeRequest {
     pub fn of(volume: &SavedVolume, node: Option<String>, operation: VolumeOperation) -> VolumeRequest {
         let SavedVolume { namespace, name, uid, .. } = volume;
-        VolumeRequest { namespace: namespace.clone(), claim: name.clone(), uid: uid.clone(), node, operation }
+        VolumeRequest {
+            namespace: namespace.clone(),
+            claim: name.clone(),
+            uid: uid.clone(),
+            node,
+            host_data: volume.host_data(),
+            operation,
+        }
     }
 }
 
@@ -57,7 +69,7 @@ impl ClusterBackups {
         mut request: VolumeRequest,
     ) -> StatusResult<(impl Stream<Item = io::Result<Bytes>> + use<>, impl Sink<Bytes, Error = io::Error> + use<>)>
     {
-        check_only_reads(&request.operation)?;
+        check_only_reads(&request.operation, request.host_data.is_some())?;
         let view = self.store.linearizable_view().await?;
         let (node, place) = locate(&view, &request).map_err(|why| Status::new(409, "Conflict", why))?;
         let (companions, hook_nodes) = match request.operation {
@@ -119,9 +131,11 @@ impl ClusterBackups {
 }
 
 /// Fails unless the operation leaves the volume as it is. Only a VolumeOperation holds the pods during a change.
-fn check_only_reads(operation: &VolumeOperation) -> StatusResult<()> {
+/// A host path has no such operation, and its node refuses a restore while a pod uses it.
+fn check_only_reads(operation: &VolumeOperation, is_host_path: bool) -> StatusResult<()> {
     match operation {
         VolumeOperation::Save { .. } => Ok(()),
+        VolumeOperation::Inspect | VolumeOperation::Restore(_) if is_host_path => Ok(()),
         VolumeOperation::Restore(options) if options.check => Ok(()),
         _ => Err(Status::bad_request("without a VolumeOperation, a volume can only be saved or checked")),
     }
@@ -161,15 +175,16 @@ fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolu
     if !elsewhere.is_empty() {
         return (Vec::new(), elsewhere.into_iter().filter(|user| user.has_hooks).map(|user| user.node).collect());
     }
-    let mut unvisited: Vec<String> = here.into_iter().flat_map(|user| user.claims).collect();
+    let mut unvisited: Vec<(String, Option<HostData>)> = here.into_iter().flat_map(|user| user.claims).collect();
     let (mut seen, mut companions) = (BTreeSet::from([request.claim.clone()]), Vec::new());
-    while let Some(claim) = unvisited.pop() {
-        let Some(found) = view.get::<PersistentVolumeClaim>(&request.namespace, &claim) else { continue };
+    while let Some((claim, host_data)) = unvisited.pop() {
+        let stored = || Some(view.get::<PersistentVolumeClaim>(&request.namespace, &claim)?.uid().to_owned());
+        let Some(uid) = host_data.as_ref().map(HostData::uid).or_else(stored) else { continue };
         if !seen.insert(claim.clone()) {
             continue;
         }
         let users: Vec<ClaimUser> = running(&claim).collect();
-        let other = VolumeRequest { claim, uid: found.uid().to_owned(), ..request.clone() };
+        let other = VolumeRequest { claim, uid, host_data, ..request.clone() };
         if users.iter().all(|user| user.node == node)
             && let Some((_, place)) = locate(view, &other).ok().filter(|(at, _)| at == node)
         {
@@ -182,6 +197,11 @@ fn group(view: &View, request: &VolumeRequest, node: &str) -> (Vec<CompanionVolu
 
 /// Finds the node that has the files of a claim, and their place on that node.
 pub(crate) fn locate(view: &View, request: &VolumeRequest) -> Result<(String, VolumePlace), String> {
+    if let Some(HostData { node, path, is_file, .. }) = &request.host_data {
+        view.level().require(Gate::HostPathBackups, "saving or restoring a host path")?;
+        return Ok((node.clone(), VolumePlace::HostPath { path: path.clone(), is_file: *is_file }));
+    }
+
     let claim = view.get::<PersistentVolumeClaim>(&request.namespace, &request.claim);
     let claim = claim.filter(|claim| claim.uid() == request.uid).ok_or("the claim was deleted")?;
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
@@ -231,15 +251,15 @@ pub(crate) fn locate(view: &View, request: &VolumeRequest) -> Result<(String, Vo
     Ok((user.node, VolumePlace::Mounted { pod: user.uid, path }))
 }
 
-/// A pod on a node that names a claim.
+/// A pod on a node that names a claim, or writes to a host path.
 struct ClaimUser {
     node: String,
     uid: String,
     /// What the pod calls the volume.
     volume: String,
     is_running: bool,
-    /// All that the pod names.
-    claims: Vec<String>,
+    /// All claims that the pod names, and its host paths with their names in backups.
+    claims: Vec<(String, Option<HostData>)>,
     has_hooks: bool,
 }
 
@@ -247,7 +267,17 @@ struct ClaimUser {
 fn users(view: &View, namespace: &str, claim: &str) -> Vec<ClaimUser> {
     let users = view.objects(&PODS, Some(namespace)).filter_map(|object| {
         let (node, pod) = (object.node.as_deref()?, object.decoded::<Pod>().ok()?);
-        let (volume, ..) = persistent_volumes::claims(&pod).find(|(_, name, _)| name == claim)?;
+        let mut claims = Vec::from_iter(persistent_volumes::claims(&pod).map(|(_, name, _)| (name, None)));
+        if object.meta.labels.contains_key(SERVICE_LABEL) && view.level() >= Gate::HostPathBackups.level() {
+            let paths = HostData::of_pod(&object.to_value(), namespace, node);
+            claims.extend(paths.into_iter().map(|data| (data.name(), Some(data))));
+        }
+        if claims.iter().all(|(name, _)| name != claim) {
+            return None;
+        }
+
+        let volume =
+            persistent_volumes::claims(&pod).find(|(_, name, _)| name == claim).map_or("", |(volume, ..)| volume);
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let is_running = phase == Some("Running") && !object.meta.is_terminating();
         let mut annotations = pod.metadata.annotations.iter().flatten();
@@ -256,7 +286,7 @@ fn users(view: &View, namespace: &str, claim: &str) -> Vec<ClaimUser> {
             uid: object.meta.uid.clone(),
             volume: volume.to_owned(),
             is_running,
-            claims: persistent_volumes::claims(&pod).map(|(_, name, _)| name).collect(),
+            claims,
             has_hooks: annotations.any(|(key, _)| key.ends_with("hook.backup.velero.io/command")),
         })
     });
@@ -290,7 +320,14 @@ mod tests {
 
     fn request_for(claim: &str) -> VolumeRequest {
         let operation = VolumeOperation::save(false, None);
-        VolumeRequest { namespace: "d".into(), claim: claim.into(), uid: claim.into(), node: None, operation }
+        VolumeRequest {
+            namespace: "d".into(),
+            claim: claim.into(),
+            uid: claim.into(),
+            node: None,
+            host_data: None,
+            operation,
+        }
     }
 
     /// Where a claim's files are, in a cluster of two nodes with perhaps a pod in that phase on the second.
@@ -315,10 +352,10 @@ mod tests {
     fn a_client_cannot_change_a_volume_without_an_operation() {
         let restore = |check| VolumeOperation::Restore(RestoreOptions { check, ..RestoreOptions::default() });
         for operation in [VolumeOperation::save(true, None), restore(true)] {
-            assert!(check_only_reads(&operation).is_ok(), "{operation:?}");
+            assert!(check_only_reads(&operation, false).is_ok(), "{operation:?}");
         }
         for operation in [restore(false), VolumeOperation::Remove, VolumeOperation::Order] {
-            assert_eq!(check_only_reads(&operation).unwrap_err().code(), 400, "{operation:?}");
+            assert_eq!(check_only_reads(&operation, false).unwrap_err().code(), 400, "{operation:?}");
         }
     }
 

@@ -68,8 +68,10 @@ impl Listing<'_> {
         let cluster = lineage(self.view);
         let query = self.query;
         for copy in catalog.manifests.iter().flat_map(BackupManifest::copies).filter(|copy| matches(query, *copy)) {
-            let is_of_deleted_namespace = !opened.is_of_current_namespace(copy)?;
-            if is_of_deleted_namespace && !self.is_cluster_wide {
+            // A host path belongs to its node, so a role in one namespace gives no access to it.
+            let is_host_path = copy.volume().is_host_path();
+            let is_of_deleted_namespace = !is_host_path && !opened.is_of_current_namespace(copy)?;
+            if (is_host_path || is_of_deleted_namespace) && !self.is_cluster_wide {
                 continue;
             }
 

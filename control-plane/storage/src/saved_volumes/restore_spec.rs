@@ -31,6 +31,13 @@ pub(crate) fn of_request(
     for claim in query.claim.split(',') {
         let copy = opened.find(&query.id, &query.namespace, claim, is_cluster_wide);
         let copy = copy.map_err(|error| error.status(is_cluster_wide))?;
+        if let Some(data) = copy.volume().host_data() {
+            return Err(Status::bad_request(format!(
+                "{claim} is {data}; download it with --to-directory, or restore it with `copepod restore REPOSITORY -n {} \
+                 --volumes metadata.name={claim}`",
+                query.namespace
+            )));
+        }
         if wanted.discard_old_files && !copy.is_good() {
             let message = format!("nothing was discarded: in backup {}, {claim} is {}", query.id, copy.mark());
             return Err(Status::new(409, "Conflict", message));

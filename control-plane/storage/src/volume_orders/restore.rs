@@ -198,6 +198,7 @@ fn transfer_of(view: &View, order: &RestoreOrder, size: DiskSpace) -> OrderResul
         claim: order.claim.clone(),
         uid: claim.map(|claim| claim.meta.uid.clone()).unwrap_or_default(),
         node: Some(order.node.clone()),
+        host_data: None,
         operation: VolumeOperation::Restore(options.with_size(size)),
     };
 

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use super::{
     VolumeTransfers, cgroups_of,
     hooks::{self, BackupHooks, HookBudget},
-    root_of, users_of, with_advice,
+    host_paths, root_of, users_of, with_advice,
 };
 
 /// What begins the names of the directories that hold a backup's copies.
@@ -52,6 +52,7 @@ pub fn recover(transfers: &Arc<VolumeTransfers>) {
 struct GroupMember<'a> {
     claim: &'a str,
     is_local: bool,
+    host_path: Option<&'a str>,
     /// Why it has no snapshot.
     failure: Option<String>,
 }
@@ -71,10 +72,11 @@ impl PreparedPods<'_> {
         self.reservation = None;
     }
 
-    /// Whether a pre hook has succeeded in every pod that may write to the claim.
-    fn has_prepared(&self, claim: &str) -> bool {
+    /// Whether a pre hook has succeeded in every pod that may write to the volume.
+    fn has_prepared(&self, member: &GroupMember<'_>) -> bool {
         let writes = |view: &&PodView| {
-            persistent_volumes::claims(&view.spec).any(|(_, name, is_read_only)| name == claim && !is_read_only)
+            persistent_volumes::claims(&view.spec).any(|(_, name, is_read_only)| name == member.claim && !is_read_only)
+                || member.host_path.is_some_and(|path| host_paths::is_user(view, path))
         };
         let mut writers = self.pods.iter().filter(writes).peekable();
         writers.peek().is_some() && writers.all(|view| self.hooks.prepared.contains(&view.pod.uid))
@@ -155,7 +157,7 @@ impl<'a> VolumeBackup<'a> {
                 (Some(change), _) => Some((change.clone(), capture.obstacle.clone())),
                 (None, later) => later.map(|change| (change, shortage)),
             };
-            let verdict = judge(&capture, change, pods.has_prepared(member.claim), pods.pods.is_empty());
+            let verdict = judge(&capture, change, pods.has_prepared(member), pods.pods.is_empty());
             let (namespace, claim) = (&self.request.namespace, member.claim);
             tracing::info!(namespace, claim, "sent a volume for a backup; it is {verdict}");
             link.queue(&verdict.to_record())?;
@@ -214,7 +216,7 @@ impl<'a> VolumeBackup<'a> {
             let snapshot = self.existing_root(claim, place);
             let snapshot = snapshot.and_then(|root| TreeSnapshot::new(&root, self.staging(&root, is_local), known));
             let failure = snapshot.map(|snapshot| snapshots.push(snapshot)).err().map(|error| error.to_string());
-            members.push(GroupMember { claim, is_local, failure });
+            members.push(GroupMember { claim, is_local, host_path: host_paths::path_of(place), failure });
         }
         Ok((members, snapshots, answered))
     }
@@ -251,6 +253,23 @@ impl<'a> VolumeBackup<'a> {
         places
     }
 
+    /// Lists the pods of these volumes of the request.
+    fn users(&self, claims: &[&str]) -> Vec<PodView> {
+        let VolumeTransfer { namespace, claim, place, companions, .. } = self.request;
+        let volumes = companions.iter().map(|companion| (&companion.claim, &companion.place)).chain([(claim, place)]);
+        let volumes = volumes.filter(|(claim, _)| claims.contains(&claim.as_str()));
+
+        let mut users = users_of(self.transfers, namespace, claims);
+        for path in volumes.filter_map(|(_, place)| host_paths::path_of(place)) {
+            for user in host_paths::users(self.transfers, path) {
+                if users.iter().all(|known| known.pod.uid != user.pod.uid) {
+                    users.push(user);
+                }
+            }
+        }
+        users
+    }
+
     /// Returns whether there are hooks, too.
     fn prepare_pods(
         &self,
@@ -258,7 +277,7 @@ impl<'a> VolumeBackup<'a> {
         has_local_volume: bool,
         budget: &Arc<HookBudget>,
     ) -> io::Result<(PreparedPods<'a>, bool)> {
-        let users = || users_of(self.transfers, &self.request.namespace, claims);
+        let users = || self.users(claims);
         let reservation = Some(self.transfers.storage.reserve_pods(&cgroups_of(self.transfers, &users())));
         (self.check)()?;
         let hooks = BackupHooks::new(self.transfers.clone(), self.runtime.clone(), budget.clone());
@@ -275,7 +294,7 @@ impl<'a> VolumeBackup<'a> {
         budget: &Arc<HookBudget>,
     ) -> io::Result<(VolumeCapture, PreparedPods<'a>)> {
         let claims: Vec<&str> = members.iter().map(|member| member.claim).collect();
-        let users = || cgroups_of(self.transfers, &users_of(self.transfers, &self.request.namespace, &claims));
+        let users = || cgroups_of(self.transfers, &self.users(&claims));
         if !had_all {
             snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
         }

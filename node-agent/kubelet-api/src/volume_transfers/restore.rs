@@ -7,7 +7,7 @@ use copepod_archive::{
     ProgressCheck, RestoreGreeting, RestoreOptions, TreeExtractor, VolumeLink, VolumePlace, VolumeTransfer,
 };
 
-use super::{VolumeTransfers, restore_room::RestoreRoom, root_of, users_of};
+use super::{VolumeTransfers, host_paths, restore_room::RestoreRoom, root_of, users_of};
 
 pub fn receive(
     transfers: &VolumeTransfers,
@@ -22,7 +22,8 @@ pub fn receive(
 
     // An obsolete copy is set aside whole, and is no reason to refuse. It may have writes that exist nowhere else.
     let is_obsolete = handle.is_some_and(|handle| storage.is_superseded(handle));
-    let discards = asked.discards && asked.overwrite && !is_obsolete;
+    let is_file = matches!(request.place, VolumePlace::HostPath { is_file: true, .. });
+    let discards = asked.discards && asked.overwrite && !is_obsolete && !is_file;
     let options = &RestoreOptions { overwrite: asked.overwrite || is_obsolete, discards, ..asked.clone() };
     let root = root_of(transfers, &request.place)?;
     let stageable = handle.filter(|handle| !asked.discards && storage.can_stage(handle));
@@ -34,7 +35,7 @@ pub fn receive(
     check_restore(transfers, request, options, &root)?;
 
     let room = RestoreRoom::measure(transfers, handle, &root, options)?;
-    room.check(asked.overwrite && !is_obsolete)?;
+    room.check(asked.overwrite && !is_obsolete && !is_file)?;
     let greeting = RestoreGreeting {
         node: transfers.node.name.clone(),
         discards: asked.discards && Gate::ImpliedCapabilities.is_needed(),
@@ -79,6 +80,7 @@ pub fn receive(
     let mut totals = match (staging, handle) {
         (Some((handle, operation)), _) => storage.stage(handle, operation, admit, write)?,
         (None, Some(handle)) => storage.restore_into(handle, options, write)?,
+        (None, None) if is_file => host_paths::replace_file(&root, write)?,
         (None, None) => write(&root)?,
     };
     if keeps_files {
@@ -124,11 +126,13 @@ fn check_restore(
     options: &RestoreOptions,
     root: &Path,
 ) -> io::Result<()> {
-    if let Some(pod) = pod_using(transfers, &request.namespace, &request.claim, root) {
+    if let Some(path) = host_paths::path_of(&request.place) {
+        host_paths::check_unused(transfers, path, options)?;
+    } else if let Some(pod) = pod_using(transfers, &request.namespace, &request.claim, root) {
         let is_lost = matches!(request.place, VolumePlace::Local { .. }) && !root.exists();
         let is_restarted = options.staged_for.is_some() && !matches!(request.place, VolumePlace::Mounted { .. });
         check_beside_pod(&request.namespace, &pod, options, is_lost, is_restarted).map_err(|in_use| {
-            match copepod_archive::check_overwrite(root, options) {
+            match check_overwrite(request, root, options) {
                 Ok(()) => in_use,
                 Err(has_files) => io::Error::other(format!("{in_use}. Also, {has_files}")),
             }
@@ -142,7 +146,21 @@ fn check_restore(
             return Err(io::Error::other(format!("something is mounted at {}; unmount it first", mount.display())));
         }
     }
-    copepod_archive::check_overwrite(root, options)
+    check_overwrite(request, root, options)
+}
+
+/// Refuses to replace files unasked, and lists the other ways to get those of the backup.
+fn check_overwrite(request: &VolumeTransfer, root: &Path, options: &RestoreOptions) -> io::Result<()> {
+    match copepod_archive::check_overwrite(root, options) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && host_paths::path_of(&request.place).is_none() => {
+            Err(io::Error::other(format!(
+                "PVC {} already has files. To replace them with those of the backup, add --overwrite. To keep them, \
+                 restore into a new PVC with --to-claim NAME, or download the backup with --to-directory DIRECTORY",
+                request.claim
+            )))
+        }
+        checked => checked,
+    }
 }
 
 /// A pod that has run before a reboot, and now waits for its lost or outdated volume, must not block the restore.

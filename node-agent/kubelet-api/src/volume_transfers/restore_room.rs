@@ -50,7 +50,9 @@ impl<'a> RestoreRoom<'a> {
             return Ok(room);
         }
 
-        room.freed = space_freed_by(&unfinished_tree(root))?;
+        if !root.is_file() {
+            room.freed = space_freed_by(&unfinished_tree(root))?;
+        }
         if options.discards {
             room.freed = space_sum(room.freed, space_freed_by(root)?);
         }

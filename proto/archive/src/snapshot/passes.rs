@@ -15,6 +15,7 @@ impl TreeSnapshot {
     pub fn approach(&mut self, check: ProgressCheck<'_>) -> io::Result<()> {
         let (watch, selection) = match self.take_watch(false) {
             Some((watch, selection)) => (Some(watch), selection),
+            None if self.root.is_file() => (None, TreeSelection::All),
             None => (self.unless_failed(TreeWatch::start(&self.root, self.files.capacity())), TreeSelection::All),
         };
         let is_complete = matches!(selection, TreeSelection::All);

@@ -7,7 +7,7 @@ use crate::{
     ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink, about,
     checker::shown,
     copy::checksum,
-    descriptors::{open_directory, open_root, pin},
+    descriptors::{open_directory, open_tree, pin},
     sender::TreeSender,
     walk::{fingerprint, open_pinned},
 };
@@ -204,7 +204,7 @@ fn send_blocks(sender: &mut TreeSender<'_>, mut entry: TreeEntry, file: &Capture
 
 fn open_below(root: &Path, path: &[Vec<u8>]) -> io::Result<File> {
     let Some((name, parents)) = path.split_last() else { return Err(io::ErrorKind::NotFound.into()) };
-    let parent = parents.iter().try_fold(open_root(root)?, |parent, name| open_directory(parent, name))?;
+    let parent = parents.iter().try_fold(open_tree(root)?.0, |parent, name| open_directory(parent, name))?;
     let inode = File::from(pin(parent, name)?);
     if inode.metadata()?.is_file() { open_pinned(&inode) } else { Err(io::ErrorKind::NotFound.into()) }
 }

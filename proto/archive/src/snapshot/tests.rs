@@ -84,6 +84,24 @@ fn mapped(file: &File) -> &'static AtomicU8 {
 }
 
 #[test]
+fn the_tree_of_a_single_file_has_nothing_else_of_its_directory() {
+    for has_room in [true, false] {
+        let mut scene = Scene::new(&[("wanted", 9000), ("other", 10)]);
+        let parent = scene.volume.clone();
+        scene.volume.push("wanted");
+        let mut snapshot = scene.snapshot(has_room, HashSet::new());
+
+        fs::write(&scene.volume, "captured").unwrap();
+        fs::write(parent.join("new"), "").unwrap();
+        assert_eq!(snapshot.capture(false, GO_ON).unwrap(), None);
+
+        let (restored, change) = scene.restored(snapshot);
+        assert_eq!((change, fs::read_dir(&restored).unwrap().count()), (None, 1));
+        assert_eq!(fs::read_to_string(restored.join("wanted")).unwrap(), "captured");
+    }
+}
+
+#[test]
 fn every_kind_of_change_before_the_capture_is_in_it_and_none_after() {
     for is_settled in [false, true] {
         let small = ["mapped", "same times", "shrinks", "a", "b", "gone", "directory/inner"].map(|name| (name, 9000));

@@ -94,7 +94,7 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
     let restore = format!("volume restore data-db-0 --at {before} --overwrite");
     team.is_refused(&format!("{restore} --yes"), "--accept downtime:shop/db");
     team.is_refused(&format!("{restore} --dry-run"), "--accept downtime:shop/db");
-    team.is_refused("volume restore data-db-0 --dry-run", "--overwrite replaces them (Conflict)");
+    team.is_refused("volume restore data-db-0 --dry-run", "of the backup, add --overwrite");
     assert!(team.ok(&format!("{restore} --in-use --dry-run")).contains("pod db-0 would be restarted"));
     assert_eq!(fs::read_to_string(&orders).unwrap(), "spoilt");
     let pod = || string(&cluster.get(&["pod", "db-0", "-n", "shop"])["metadata"]["uid"]);

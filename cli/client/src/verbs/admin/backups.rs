@@ -25,8 +25,8 @@ use crate::{
 pub enum ScheduleCommand {
     /// Create or update a backup schedule
     ///
-    /// By default, a new schedule backs up the cluster state, all volumes and the pushed images that are in use. An
-    /// update changes only the settings that you specify.
+    /// By default, a new schedule backs up the cluster state, all volumes, the writable host paths of Compose services
+    /// and the pushed images that are in use. An update changes only the settings that you specify.
     #[command(
         after_help = "Examples:\n  copepod backup schedule nightly s3://backups/prod --password-file password --cron '0 3 * * *'\n  copepod backup schedule nightly --keep-weekly 52"
     )]

@@ -13,7 +13,11 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Plan, Request, RequestAction, Timestamp, User,
-    compose::{HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL, is_data_path, machine::MachineTie},
+    backups::host_data::record_name,
+    compose::{
+        HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL, is_data_path,
+        machine::{MachineTie, keys_overlap},
+    },
     json::{list, set_field},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap},
     persistent_volumes,
@@ -32,9 +36,6 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// The label of pods that are tied to their node.
 const LABEL: &str = "compose.copepod.io/host-paths";
-
-/// The length of a key of a ConfigMap.
-const KEY_MAX: usize = 253;
 
 /// The prefix of the key that exempts a service whose replicas were found on several nodes.
 const SPREAD_PREFIX: &str = "_spread.";
@@ -168,7 +169,7 @@ impl<'a> TiedPod<'a> {
         };
 
         let spec = value["spec"].clone();
-        let record = Key::new(CONFIG_MAPS, pod.key.namespace(), format!("{project}{HOST_PATHS_SUFFIX}").to_lowercase());
+        let record = Key::new(CONFIG_MAPS, pod.key.namespace(), record_name(project));
         let is_replicated = replicas(view, pod) > Some(1);
         let replicas_are_spread = ties.contains(&MachineTie::Ports)
             || !spec["affinity"]["podAntiAffinity"].is_null()
@@ -181,7 +182,7 @@ impl<'a> TiedPod<'a> {
             return None;
         }
 
-        let keys = ties.into_iter().map(|tie| record_key(service, tie)).collect();
+        let keys = ties.into_iter().map(|tie| tie.record_key(service)).collect();
         Some(TiedPod { view, pod, spec, service, is_replicated, has_host_data, record, keys, need })
     }
 
@@ -200,7 +201,7 @@ impl<'a> TiedPod<'a> {
         self.find_path(|own, key| own == key)
             .or_else(|| self.node_with_address())
             // A new service, or a renamed one, goes where another uses its path, or one above or below it.
-            .or_else(|| self.find_path(overlaps))
+            .or_else(|| self.find_path(keys_overlap))
             .or_else(|| self.node_with_volume())
             .or_else(|| self.find_entry(|key, node| key.starts_with(&own_prefix) && self.node_exists(node)))
             .or_else(|| self.find_entry(|key, node| !key.starts_with(SPREAD_PREFIX) && self.node_exists(node)))
@@ -331,15 +332,6 @@ fn takes_pods(node: &Object) -> bool {
     facts.health == NodeReadiness::Ready && facts.taints.iter().all(|it| it.key != "node.kubernetes.io/unschedulable")
 }
 
-fn record_key(service: &str, tie: MachineTie) -> String {
-    let name = match tie {
-        MachineTie::Path(path) => path.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"),
-        MachineTie::Ports => "ports".to_owned(),
-        MachineTie::HostGateway => "host-gateway".to_owned(),
-    };
-    format!("{service}.{name}").chars().take(KEY_MAX).collect()
-}
-
 /// Returns whether a key stands for a path, whose leading slash is written as an underscore.
 fn is_path_key(key: &str) -> bool {
     key.contains("._")
@@ -347,12 +339,6 @@ fn is_path_key(key: &str) -> bool {
 
 fn recorded<'a>(view: &'a View, record: &Key, key: &str) -> Option<&'a str> {
     view.object(record)?.value()["data"][key].as_str()
-}
-
-/// Whether the path in one key of a record is that of the other, or within it.
-fn overlaps(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|key| format!("{}_", key.split_once('.').unwrap_or_default().1));
-    one.starts_with(&other) || other.starts_with(&one)
 }
 
 fn reconcile(view: &View, key: &Key, _: Timestamp) -> Plan {

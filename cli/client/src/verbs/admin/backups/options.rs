@@ -22,6 +22,9 @@ pub struct BackupOptionArgs {
     /// Do not back up pushed images with the volumes
     #[arg(long)]
     pub no_images: bool,
+    /// Do not back up the paths of nodes that Compose services write to
+    #[arg(long)]
+    pub no_host_paths: bool,
     /// Total time limit for a namespace's backup hooks in each backup [default: 10m for a schedule, otherwise no limit]
     #[arg(long, value_name = "DURATION", value_parser = hook_timeout)]
     pub hook_timeout: Option<Duration>,

@@ -4,8 +4,10 @@ use clap::Args;
 use copepod_api::backups::{
     BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccessChanges, S3_SCHEME,
     SCHEDULE_CHECK_PATH, ScheduleProposal,
+    host_data::{HOST_PATHS_ANNOTATION, saves_host_paths},
 };
 use copepod_api::hazards::{Hazard, HazardKind};
+use copepod_api::json::set_field;
 use kube_core::params::{Patch, PatchParams};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -82,12 +84,13 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
     if !flags.has_chosen_retention(stored.as_ref()) {
         client.obtain_consent(Vec::from_iter(expiry_hazard(&proposal, &checked.expiring))).await?;
     }
-    store(&client, &proposal, checked.sealed, stored.as_ref()).await?;
+    let host_paths = flags.host_paths(stored.is_none());
+    let written = store(&client, &proposal, checked.sealed, host_paths, stored.as_ref()).await?;
 
     if stored.as_ref().is_some_and(|stored| stored.volumes != proposal.spec.volumes) {
         eprintln!("note: backups with the previous --volumes no longer expire; see `copepod backup delete`");
     }
-    print_summary(&proposal, stored.is_some());
+    print_summary(&proposal, stored.is_some(), saves_host_paths(&written));
     if stored.is_none() {
         let coverage = BackupCoverage { encrypted: proposal.access.password.is_some(), ..BackupCoverage::default() };
         coverage.lines().iter().for_each(|line| eprintln!("{line}"));
@@ -111,7 +114,7 @@ pub async fn set_schedule_password(client: &Client, name: &str, password: &str) 
     let proposal = ScheduleProposal { name: name.to_owned(), spec, base: stored, access };
 
     let checked = propose(client, &proposal).await?.checked()?;
-    store(client, &proposal, checked.sealed, proposal.base.as_ref()).await
+    store(client, &proposal, checked.sealed, None, proposal.base.as_ref()).await.map(drop)
 }
 
 /// Fails if this user may not change the schedule. Its other problems do not count, because a new password may fix them.
@@ -187,22 +190,26 @@ async fn propose(client: &Client, proposal: &ScheduleProposal) -> CliResult<Prop
     }
 }
 
-/// Writes the schedule, unless its spec is no longer `expected`.
+/// Writes the schedule, unless its spec is no longer `expected`. Without `host_paths`, that choice stays as it is.
 async fn store(
     client: &Client,
     proposal: &ScheduleProposal,
     sealed: String,
+    host_paths: Option<bool>,
     expected: Option<&BackupScheduleSpec>,
-) -> CliResult {
+) -> CliResult<Value> {
     let name = &proposal.name;
     let spec = BackupScheduleSpec { sealed, ..proposal.spec.clone() };
     let params = PatchParams::apply("copepod-backup").force();
 
     for _ in 0..WRITE_ATTEMPTS {
         let stored = stored_schedule(client, name).await?;
-        let schedule = conditional_patch(name, &spec, stored.as_ref(), expected)?;
+        let mut schedule = conditional_patch(name, &spec, stored.as_ref(), expected)?;
+        if let Some(saves) = host_paths.or_else(|| saves_host_paths(stored.as_ref()?)) {
+            set_field(&mut schedule, ["metadata", "annotations", HOST_PATHS_ANNOTATION], json!(saves.to_string()));
+        }
         match schedules(client).patch(name, &params, &Patch::Apply(&schedule)).await? {
-            Ok(_) => return Ok(()),
+            Ok(written) => return Ok(written),
             Err(status) if status.code() == 409 => (),
             Err(status) => return Err(refused(&status)),
         }
@@ -247,7 +254,7 @@ fn changed_meanwhile(name: &str) -> CliError {
     CliError::new(format!("backupschedule/{name} has changed meanwhile")).hint("run the command again")
 }
 
-fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
+fn print_summary(proposal: &ScheduleProposal, is_update: bool, host_paths: Option<bool>) {
     let ScheduleProposal { name, spec, .. } = proposal;
     if spec.suspend {
         eprintln!("warning: backupschedule/{name} takes no backups until you run `copepod backup resume {name}`");
@@ -257,6 +264,9 @@ fn print_summary(proposal: &ScheduleProposal, is_update: bool) {
         println!("backupschedule/{name} {state}; see `copepod get backupschedules` for the result");
     }
     println!("  it saves {}", contents(spec));
+    if !spec.volumes.is_empty() && host_paths != Some(true) {
+        println!("  it leaves out the host paths of Compose services, unless you pass --host-paths");
+    }
     println!("  it runs at {} ({}), and keeps {}", spec.schedule, spec.time_zone, retention(spec));
 }
 
