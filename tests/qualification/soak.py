@@ -105,7 +105,8 @@ def start(lab: Lab, work: Path, activity: Activity) -> None:
     lab.run("alerts", "add-receiver", "soak", receive_alerts(lab.host_address, activity.counts), "--format", "webhook")
     (work / "backups").mkdir()
     lab.run("rollout", "status", "deployment/writing")
-    lab.run("backup", "schedule", "soak", f"{work}/backups/", "--cron=*/5 * * * *", "--volumes=all", "--keep=3")
+    retention = ("--keep=3", "--keep-hourly=0", "--keep-daily=0", "--keep-weekly=0")
+    lab.run("backup", "schedule", "soak", f"{work}/backups/", "--cron=*/5 * * * *", "--volumes=all", *retention)
     nodes = itertools.cycle(address for name, address in lab.addresses().items() if name.startswith("n"))
     numbers = itertools.count()
 

@@ -4,6 +4,7 @@ mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod location;
 mod password;
+mod replacement;
 
 use std::{
     fs,
@@ -16,7 +17,6 @@ use clap::{Args, Subcommand};
 use copepod_api::{
     Timestamp,
     backups::{BackupCoverage, RESTORES_NAMESPACE},
-    compose,
 };
 use copepod_archive::{CopyDisk, machine_disk};
 use copepod_backup::{BackupReport, BackupRepository, BackupRetention, BackupScope, ClusterLineage};
@@ -27,18 +27,18 @@ use copepod_client::{
     verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, selector},
 };
 use copepod_control_plane::BackupSummary;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube_core::params::ListParams;
+use k8s_openapi::api::core::v1::Namespace;
 use tokio::runtime::Handle;
 
-use self::{cluster::RemoteCluster, location::is_repository};
+use self::{cluster::RemoteCluster, location::is_repository, replacement::ReplacedBackup};
 use super::{local_room::BoundedWriter, restore};
 
 const EXAMPLES: &str = "Examples:
   copepod backup run nightly
   copepod backup cluster.backup
   copepod backup cluster.backup --password-file password
-  copepod backup s3://backups/prod --password-file password --volumes all --keep 14
+  copepod backup state.backup --volumes none
+  copepod backup s3://backups/prod --password-file password --keep 14
   copepod backup s3://backups/prod --password-file password --volumes app=db";
 
 #[derive(Args)]
@@ -50,10 +50,10 @@ pub struct Backup {
     /// cluster's CA key, so anyone who can read it can gain administrator access
     #[arg(required = true, value_name = "DESTINATION")]
     file: Option<PathBuf>,
-    /// Also back up volume data and the pushed images in use. Specify `all`, or select PVCs with a label selector such
-    /// as app=db or metadata.name=data
-    #[arg(long, value_name = "SELECTOR")]
-    volumes: Option<String>,
+    /// Volumes to back up, with the pushed images in use: `all`, a label selector such as app=db or metadata.name=data,
+    /// or `none` to back up only the cluster state
+    #[arg(long, value_name = "SELECTOR", default_value = "all")]
+    volumes: String,
     /// After a backup to a repository, keep the newest N backups with the same selector and N good copies of each PVC,
     /// and delete older ones that no other --keep flag retains. The last good copy of a deleted PVC is also kept
     /// [default: keep all; 1 if another --keep flag is set]
@@ -116,15 +116,19 @@ pub async fn run(mut backup: Backup, global: &Global) -> CliResult {
         Some(BackupCommand::ChangePassword(wanted)) => password::run(wanted, global).await,
         Some(BackupCommand::Schedule(command)) => backups::run(command, global).await,
         None => {
-            let selector = selector(backup.volumes.as_deref(), global.namespace.as_deref())?;
+            let selector = selector(Some(&backup.volumes), global.namespace.as_deref())?;
             if let Some(word) = backup.file.as_deref().filter(|path| !is_repository(path)).and_then(bare_word) {
                 return Err(CliError::new(format!("`{word}` is not a subcommand; no backup was written"))
                     .hint(format!("for a file, write ./{word}; to run a schedule, use `copepod backup run {word}`")));
             }
 
             let client = connect(global).await?;
-            let hook_timeout = backup.options.hook_timeout;
-            let scope = BackupScope { volumes: selector, has_images: !backup.options.no_images, hook_timeout };
+            let scope = BackupScope {
+                volumes: selector,
+                has_images: !backup.options.no_images,
+                has_host_paths: !backup.options.no_host_paths,
+                hook_timeout: backup.options.hook_timeout,
+            };
             blocking(move |runtime| back_up(&RemoteCluster::new(&client, runtime), &backup, &scope)).await
         }
     }
@@ -159,18 +163,34 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
             .hint("add a trailing slash for a directory"));
     }
     let password = backup.repository.password()?;
+    let replaced = ReplacedBackup::read(path, password.as_deref(), scope);
+    cluster.runtime.block_on(cluster.client.obtain_consent(Vec::from_iter(replaced.hazard(path, scope))))?;
+
     if scope.volumes.is_none() {
         // The state alone is small, and is often saved just before a nearly full machine is repaired.
-        let (summary, _) =
-            to_file(path, &CopyDisk::dedicated(path), password.as_deref(), |out| cluster.copy_state(out), |_| true)?;
+        let (summary, _) = to_file(
+            path,
+            &CopyDisk::dedicated(path),
+            password.as_deref(),
+            |out| cluster.copy_state(out),
+            |_| FileFate::Replaced,
+        )?;
         eprintln!("{}: {}, all well", path.display(), describe(&summary));
         print_coverage(cluster, scope, &BackupReport::default(), password.is_some());
         warn_of_site(cluster, backup, path);
         return Ok(());
     }
     let save = |out: &mut dyn Write| copepod_backup::save_to_stream(cluster, scope, out);
-    let (report, written) =
-        to_file(path, &machine_disk(path), password.as_deref(), save, |report| report.problems().is_empty())?;
+    let fate = |report: &BackupReport| {
+        if !report.problems().is_empty() {
+            FileFate::Unchanged
+        } else if replaced.has_more_than(&report.volumes, scope) {
+            FileFate::Renamed
+        } else {
+            FileFate::Replaced
+        }
+    };
+    let (report, written) = to_file(path, &machine_disk(path), password.as_deref(), save, fate)?;
     if written != *path {
         eprintln!("{} is unchanged, because this backup is incomplete", path.display());
     }
@@ -180,13 +200,22 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
     concluded
 }
 
-/// The file gets its name only once it is durable, and replaces an earlier one only if it `is_good`. Returns that name.
+/// What a new backup does to the file that is at its destination.
+enum FileFate {
+    Replaced,
+    /// It becomes `FILE.previous`.
+    Renamed,
+    /// The new backup becomes `FILE.incomplete`.
+    Unchanged,
+}
+
+/// The file gets its name only once it is durable. Returns that name.
 fn to_file<T>(
     path: &Path,
     disk: &CopyDisk,
     password: Option<&str>,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
-    is_good: fn(&T) -> bool,
+    fate: impl FnOnce(&T) -> FileFate,
 ) -> CliResult<(T, PathBuf)> {
     let write = |out: &mut dyn Write| -> io::Result<T> {
         let mut out = BufWriter::new(out);
@@ -204,8 +233,16 @@ fn to_file<T>(
             std::mem::forget(file);
             return Err(io::Error::other("another backup to this file began meanwhile"));
         }
-        let name =
-            if is_good(&done) || !path.exists() { path.to_owned() } else { path.with_added_extension("incomplete") };
+        let mut name = path.to_owned();
+        match fate(&done) {
+            FileFate::Unchanged if path.exists() => name = path.with_added_extension("incomplete"),
+            FileFate::Renamed => {
+                let kept = path.with_added_extension("previous");
+                fs::rename(path, &kept)?;
+                eprintln!("the previous backup is now {}, because it may have volumes that are gone", kept.display());
+            }
+            _ => (),
+        }
         file.commit_as(&name, Durability::PowerCuts).map(|()| (done, name))
     });
     written.map_err(|error| not_written(path, &error))
@@ -244,10 +281,7 @@ fn prune(repository: &BackupRepository, backup: &Backup, id: &str) -> CliResult 
 
 /// Prints what the backup has left out, and whether its CA key is encrypted.
 fn print_coverage(cluster: &RemoteCluster, scope: &BackupScope, report: &BackupReport, encrypted: bool) {
-    let of_compose = ListParams::default().labels(compose::SERVICE_LABEL);
-    let pods = cluster.wait(cluster.client.api::<Pod>(None).list(of_compose));
-
-    let coverage = BackupCoverage { left_out: copepod_backup::left_out(cluster, scope, report, pods), encrypted };
+    let coverage = BackupCoverage { left_out: copepod_backup::left_out(cluster, scope, report), encrypted };
     coverage.lines().iter().for_each(|line| eprintln!("{line}"));
 }
 
@@ -277,7 +311,7 @@ fn conclude(name: &str, report: &BackupReport) -> CliResult {
     match report.problems() {
         problems if problems.is_empty() => Ok(()),
         problems => Err(CliError::new(format!("the backup was written, but:\n  {}", problems.join("\n  ")))
-            .hint("the rest can be restored; to leave a PVC out, use --volumes metadata.name!=NAME")),
+            .hint("the rest can be restored; to leave a volume out, use --volumes metadata.name!=NAME")),
     }
 }
 

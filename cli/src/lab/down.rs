@@ -71,9 +71,8 @@ async fn remove(lab: &Lab, consent: &Consent) -> CliResult<bool> {
     let volumes = volumes(lab, &ledger).await;
     volumes.iter().for_each(|volume| eprintln!("warning: the files of {volume} will be deleted"));
     if !volumes.is_empty() {
-        let hazard = Hazard::new(HazardKind::DeletesData, &lab.name, "delete the cluster and its volumes").with_fix(
-            "to save the volumes, first run `copepod backup s3://BUCKET/PREFIX --password-file FILE --volumes all`",
-        );
+        let hazard = Hazard::new(HazardKind::DeletesData, &lab.name, "delete the cluster and its volumes")
+            .with_fix("to save the volumes, first run `copepod backup s3://BUCKET/PREFIX --password-file FILE`");
         consent.let_person_decline(hazard, format!("cluster {}", lab.name)).await?;
     }
 

@@ -137,6 +137,18 @@ pub(super) struct ClaimSource {
 }
 
 impl BackupChoice {
+    /// Opens a backup file with a password that has been read already.
+    pub fn read_file(file: &Path, password: Option<&str>) -> CliResult<Box<dyn BackupReader>> {
+        let choice = BackupChoice {
+            file: file.to_owned(),
+            id: None,
+            repository: RepositoryArgs::default(),
+            file_password: OnceLock::from(password.map(str::to_owned)),
+            consent: Consent::default(),
+        };
+        Ok(choice.open_file()?.reader)
+    }
+
     /// The beginning of a command that reads the same backup.
     pub(super) fn command(&self) -> String {
         let id = self.id.as_ref().map(|id| format!(" --id {id}")).unwrap_or_default();

@@ -169,7 +169,7 @@ fn each_object_returns_to_its_project() {
         fs::create_dir_all(path(&format!("{name}/.git"))).unwrap();
         fs::write(path(&format!("{name}/config.yaml")), config.to_string()).unwrap();
         apply(name);
-        cluster.ok(&["backup", &path(&format!("{name}.backup"))]);
+        cluster.ok(&["backup", &path(&format!("{name}.backup")), "--volumes", "none"]);
     }
     let before = owners();
 

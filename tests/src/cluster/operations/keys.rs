@@ -93,7 +93,7 @@ fn a_secret_is_in_no_file_and_whoever_reads_it_is_on_record() {
 
     let (backup, password, restored) = (path("backup"), path("password"), path("restored"));
     fs::write(&password, "open sesame\n").unwrap();
-    run(&format!("backup {backup} --password-file {password}"));
+    run(&format!("backup {backup} --volumes none --password-file {password}"));
     assert!(!String::from_utf8_lossy(&fs::read(&backup).unwrap()).contains("PRIVATE KEY"));
     assert!(cluster.fails(&["backup", "verify", &backup]).contains("is encrypted"));
     let running = ["s1", "s2", "s3"].map(|server| format!("--accept still-runs:server/{server}")).join(" ");

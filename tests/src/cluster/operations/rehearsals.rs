@@ -65,7 +65,7 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     for (command, refusal) in [
         (&["backup", "resume", "nightly"][..], "is a rehearsal"),
         (&["backup", "schedule", "nightly", "--keep", "1"], "is a rehearsal"),
-        (&["backup", &repository], "belongs to cluster"),
+        (&["backup", &repository, "--volumes", "none"], "belongs to cluster"),
         (&["patch", "namespace/kube-system", "-p", &unmark], "cannot be added or removed"),
     ] {
         let said = cluster.fails(command);
@@ -87,7 +87,7 @@ fn schedule_and_change(cluster: &LabCluster, repository: &str) {
     assert!(cluster.ok(&["why", "pvc/data-db-0"]).contains("on the same machine"));
 
     let first = string(&created["status"]["lastBackup"]);
-    let (_, changed) = schedule(cluster, &["--keep", "1"]);
+    let (_, changed) = schedule(cluster, &["--keep=1", "--keep-hourly=0", "--keep-daily=0", "--keep-weekly=0"]);
     assert_eq!(changed["spec"]["schedule"], "@yearly");
     assert!(!cluster.ok(&["backup", "list", repository]).contains(&first));
 }

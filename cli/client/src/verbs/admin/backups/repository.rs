@@ -13,7 +13,7 @@ use crate::{
     os::limited_input,
 };
 
-#[derive(Args)]
+#[derive(Args, Default)]
 #[command(next_help_heading = "Repositories")]
 pub struct RepositoryArgs {
     /// Read the password of the repository or backup file from the first line of this file. S3 repositories require a

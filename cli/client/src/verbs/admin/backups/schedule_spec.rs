@@ -29,8 +29,8 @@ pub(super) struct ScheduleSpecArgs {
     /// state [default: all]
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Number of recent backups to keep, or 0 to keep all. The last good backup of each PVC is also kept [default for a
-    /// new schedule: 14, plus 24 hourly, 7 daily and 8 weekly backups; 1 if another --keep flag is set]
+    /// Number of recent backups to keep, or 0 to keep all. The last good backup of each PVC is also kept. Each --keep
+    /// flag changes only its own number [default for a new schedule: 14, plus 24 hourly, 7 daily and 8 weekly backups]
     #[arg(long, value_name = "N")]
     keep: Option<u32>,
     #[command(flatten)]
@@ -38,17 +38,15 @@ pub(super) struct ScheduleSpecArgs {
     /// Back up pushed images, reversing an earlier --no-images
     #[arg(long, conflicts_with = "no_images")]
     images: bool,
+    /// Back up the paths of nodes that Compose services write to. A new schedule does so by default
+    #[arg(long, conflicts_with = "no_host_paths")]
+    host_paths: bool,
 }
 
 impl ScheduleSpecArgs {
     /// Returns the spec of a new schedule.
     pub fn create(&self, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
-        let mut defaults = defaults(namespace)?;
-        if self.has_keep_flag() {
-            defaults.keep = 1;
-            set_tiers(&mut defaults, [0; 3]);
-        }
-        self.update(&defaults, namespace)
+        self.update(&defaults(namespace)?, namespace)
     }
 
     /// Returns the spec that replaces one which anybody may have edited. It keeps only a longer retention and
@@ -90,6 +88,12 @@ impl ScheduleSpecArgs {
             wanted.trim_end_matches('/') == stored.destination.trim_end_matches('/')
         };
         self.has_keep_flag() || stored.is_some_and(keeps_destination)
+    }
+
+    /// Returns whether the schedule saves host paths from now on, or `None` if that stays as it is. A schedule that has
+    /// never saved them must not start to upload terabytes unasked.
+    pub fn host_paths(&self, is_new: bool) -> Option<bool> {
+        (is_new || self.host_paths || self.options.no_host_paths).then_some(!self.options.no_host_paths)
     }
 
     fn has_keep_flag(&self) -> bool {
@@ -168,15 +172,29 @@ mod tests {
     }
 
     #[test]
-    fn a_new_schedule_has_the_given_retention_or_the_default() {
+    fn a_keep_flag_changes_only_its_own_tier_of_a_new_schedule() {
         for (text, expected) in [
             ("/b", Some((14, [24, 7, 8]))),
-            ("/b --keep 3", Some((3, [0, 0, 0]))),
-            ("/b --keep-daily 30", Some((1, [0, 30, 0]))),
+            ("/b --keep 3", Some((3, [24, 7, 8]))),
+            ("/b --keep 3 --keep-hourly 0 --keep-daily 0 --keep-weekly 0", Some((3, [0, 0, 0]))),
+            ("/b --keep-daily 30", Some((14, [24, 30, 8]))),
             ("/b --keep 0 --keep-daily 30", None),
             ("--keep 3", None),
         ] {
             assert_eq!(flags(text).create(None).ok().map(|it| (it.keep, tiers(&it))), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_new_schedule_saves_host_paths_unasked() {
+        for (text, is_new, expected) in [
+            ("/b", true, Some(true)),
+            ("/b --no-host-paths", true, Some(false)),
+            ("/b --keep 3", false, None),
+            ("--host-paths", false, Some(true)),
+            ("--no-host-paths", false, Some(false)),
+        ] {
+            assert_eq!(flags(text).host_paths(is_new), expected, "{text}");
         }
     }
 
