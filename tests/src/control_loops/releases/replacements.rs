@@ -2,7 +2,10 @@
 
 use copepod_api::{
     config_copies::ROLL_ON_CHANGE,
-    k8s_openapi::api::{core::v1::Node, storage::v1::StorageClass},
+    k8s_openapi::api::{
+        core::v1::{Node, ResourceQuota},
+        storage::v1::StorageClass,
+    },
     persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION, WRITER_ANNOTATION},
     pod::obstacles::PullFailureKind,
     pulled_images::{self, SHARES_IMAGES},
@@ -540,6 +543,9 @@ fn a_held_pod_blocks_neither_a_rollout_nor_scaling_down() {
 fn a_pod_does_not_stop_for_a_replacement_that_cannot_start() {
     fn check<T: TypedResource>(field: &str, value: &Value, expected: &str) {
         let mut cluster = prepared();
+        let quota = json!({"spec": {"hard": {"requests.ephemeral-storage": "1Gi"}}});
+        cluster.submit(&[apply::<ResourceQuota>("small", quota)]);
+
         let node = cluster.view.object(&Key::new(copepod_api::resource::NODES, "", "n1")).unwrap();
         let all_memory = json!({"requests": {"memory": node.value()["status"]["allocatable"]["memory"]}});
         let version = |setting: &str| {
@@ -569,6 +575,7 @@ fn a_pod_does_not_stop_for_a_replacement_that_cannot_start() {
 
     for (field, value, expected) in [
         ("resources", json!({"limits": {"memory": "100Ti"}}), "Insufficient memory"),
+        ("resources", json!({"requests": {"ephemeral-storage": "2Gi"}}), "the quota small"),
         ("envFrom", json!([{"secretRef": {"name": "absent"}}]), "secret/absent"),
     ] {
         check::<Deployment>(field, &value, expected);

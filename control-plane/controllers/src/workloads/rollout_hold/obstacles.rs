@@ -5,19 +5,20 @@
 //! would hold the rollout for good.
 
 use copepod_api::{
-    Object,
+    Key, Object,
     compose::{
         SERVICE_LABEL,
         gpus::{NVIDIA_GPU, SHARED_GPU},
         pod_template,
     },
-    json::{at, list_at, map_at, text_at},
+    json::{at, has, list_at, map_at, text_at},
     k8s_openapi::api::core::v1::{Container, Pod, PodSpec},
-    resource::{DAEMON_SETS, DEPLOYMENTS},
+    resource::{DAEMON_SETS, DEPLOYMENTS, PODS, RESOURCE_QUOTAS, SERVICE_ACCOUNTS},
+    resource_quota,
 };
 use copepod_releases::missing_config;
 use copepod_store::View;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{controller_refs::controller_of, workloads::compose::host_paths};
 
@@ -26,6 +27,12 @@ pub fn find(view: &View, workload: &Object, template: &PodSpec, outdated: &[&Obj
     let old = outdated.first()?;
     if let Some(source) = missing_config(view, workload) {
         return Some(format!("a new pod could not start, because {source} or one of its keys is missing"));
+    }
+
+    let account = template.service_account_name.as_deref().filter(|name| !name.is_empty());
+    let is_missing = |name: &&str| view.object(&Key::new(SERVICE_ACCOUNTS, workload.key.namespace(), *name)).is_none();
+    if let Some(name) = account.filter(is_missing) {
+        return Some(format!("a new pod could not start, because serviceaccount/{name} is missing"));
     }
 
     // A trial reads all pods, and a DaemonSet would need one for each node.
@@ -46,8 +53,36 @@ pub fn find(view: &View, workload: &Object, template: &PodSpec, outdated: &[&Obj
                 }
     };
 
-    let why = copepod_scheduler::check_fit(view, &trial_pod(view, workload, template, old)?, &is_gone).err()?;
+    let pod = trial_pod(view, workload, template, old)?;
+    if let Some(why) = exceeded_quota(view, workload.key.namespace(), &pod, &is_gone) {
+        return Some(why);
+    }
+
+    let why = copepod_scheduler::check_fit(view, &pod, &is_gone).err()?;
     Some(format!("a new pod would fit on no node: {}", why.trim_end_matches('.')))
+}
+
+/// Describes a quota that has no room for the pod. Those with scopes are left out, because admission can change a scope.
+fn exceeded_quota(view: &View, namespace: &str, pod: &Pod, is_gone: &dyn Fn(&Object) -> bool) -> Option<String> {
+    for quota in view.objects(&RESOURCE_QUOTAS, Some(namespace)) {
+        let spec = at(quota.value(), "spec");
+        if !list_at(spec, "scopes").is_empty() || has(spec, "scopeSelector") {
+            continue;
+        }
+
+        let staying = view.objects(&PODS, Some(namespace)).map(|other| &**other).filter(|other| !is_gone(other));
+        let used = resource_quota::count(spec, staying);
+        let hard = resource_quota::resource_list_from_json(at(spec, "hard"));
+        for (name, needed) in resource_quota::usage(&PODS, &json!(pod)) {
+            if let (Some(used), Some(hard)) = (used.get(&name), hard.get(&name))
+                && !needed.is_zero()
+                && *used + needed > *hard
+            {
+                return Some(format!("a new pod would exceed the limit on {name} of the quota {}", quota.key.name()));
+            }
+        }
+    }
+    None
 }
 
 /// Returns a pod that fits wherever the replacement of `old` would, or `None` if that cannot be foreseen.
@@ -99,9 +134,11 @@ fn trial_pod(view: &View, workload: &Object, template: &PodSpec, old: &Object) -
 fn complete_requests(container: &mut Container, is_of_compose: bool) {
     let Some(resources) = &mut container.resources else { return };
     let requests = resources.requests.get_or_insert_default();
-    for (name, limit) in resources.limits.take().into_iter().flatten() {
-        requests.entry(name).or_insert(limit);
+    for (name, limit) in resources.limits.iter().flatten() {
+        requests.entry(name.clone()).or_insert_with(|| limit.clone());
     }
 
-    requests.retain(|name, _| !is_of_compose || ![NVIDIA_GPU, SHARED_GPU].contains(&name.as_str()));
+    for amounts in [&mut resources.requests, &mut resources.limits].into_iter().flatten() {
+        amounts.retain(|name, _| !is_of_compose || ![NVIDIA_GPU, SHARED_GPU].contains(&name.as_str()));
+    }
 }
