@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use copepod_api::{
     Key, NodeReadiness, Object, Request, RequestAction,
+    compose::data_paths,
     hazards::{Hazard, HazardKind},
     k8s_openapi::api::core::v1::PersistentVolume,
     percent_encoding,
@@ -66,7 +67,7 @@ fn has_state(view: &View, node: &str) -> bool {
         let has_ended = matches!(value["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
         let has_identity = pod.meta.controller().is_some_and(|owner| owner.kind == "StatefulSet");
         let writes = WrittenVolume::of(&value).iter().any(|volume| !matches!(volume, WrittenVolume::HostPath(_)));
-        !has_ended && (has_identity || writes)
+        !has_ended && (has_identity || writes || !data_paths(&value).is_empty())
     };
     // After a restore of the state, any node may have the newest copy of an unverified volume.
     let may_be_there = |record: VolumeRecord<'_>| record.node == node || record.unverified_since.is_some();
@@ -106,6 +107,7 @@ async fn ask(tunnels: &dyn Tunnels, node: &str, path: &str) -> Option<bytes::Byt
 mod tests {
     use copepod_api::{
         EncodedObject, Op, Precondition, Resource, Timestamp,
+        compose::SERVICE_LABEL,
         persistent_volumes::{LOCAL_PROVISIONER, affinity_to},
         resource::{PERSISTENT_VOLUMES, PODS},
     };
@@ -142,6 +144,16 @@ mod tests {
             let view = view_with(PODS, "shop", &pod);
             assert_eq!([has_state(&view, "n1"), has_state(&view, "n2")], [expected, false], "{pod}");
         }
+    }
+
+    #[test]
+    fn the_host_path_of_a_service_is_state() {
+        let volume = json!({"name": "v", "hostPath": {"path": "/srv/db"}});
+        let pod = json!({
+            "metadata": {"namespace": "shop", "name": "it", "uid": "it", "labels": {SERVICE_LABEL: "db"}},
+            "spec": {"nodeName": "n1", "containers": [{"volumeMounts": [{"name": "v"}]}], "volumes": [volume]},
+        });
+        assert!(has_state(&view_with(PODS, "shop", &pod), "n1"));
     }
 
     #[test]

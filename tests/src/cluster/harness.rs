@@ -608,6 +608,13 @@ pub fn program() -> PathBuf {
     program
 }
 
+/// The binary in an empty network namespace, for a restore of a state whose servers' addresses belong to no test.
+pub fn offline_program() -> Command {
+    let mut command = Command::new("unshare");
+    command.arg("--net").arg(program());
+    command
+}
+
 /// The static program of manifests/hello.
 pub fn hello() -> PathBuf {
     compiled("hello", "../manifests/hello/main.rs", &["-C", "target-feature=+crt-static", "-C", "strip=symbols"])

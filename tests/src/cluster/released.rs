@@ -35,7 +35,9 @@ use std::{
 use copepod_api::template_pins::inlined;
 use serde_json::{Value, json};
 
-use super::harness::{LAB, LabCluster, beside_program, busybox_root, program, run, string, text, within};
+use super::harness::{
+    LAB, LabCluster, beside_program, busybox_root, offline_program, program, run, string, text, within,
+};
 use conversion::assert_is_converted;
 use volume_copies::{OF_5BCDAB11, OF_96CE6C27, OF_E29EFFBA, ReleasedVolumes};
 
@@ -177,7 +179,7 @@ fn the_backup_of_9227b94_is_restored() {
     let (backup, data_dir) = (directory.join("cluster.backup"), directory.join("s1"));
     fs::write(&backup, decompressed("9227b94/cluster.backup.zst")).expect("written");
 
-    let mut restore = Command::new(program());
+    let mut restore = offline_program();
     restore.arg("restore").arg(&backup).arg("--data-dir").arg(&data_dir).args(["--name", "s1", "--advertise", ADDRESS]);
     compose_project::succeeds(&mut restore);
 
@@ -237,7 +239,7 @@ fn restore_the_backups(commit: &str, directory: &Path, address: &str, check: imp
     fs::write(directory.join("cluster.backup"), file).expect("written");
     fs::write(directory.join("password"), "released\n").expect("written");
     let copepod = |words: String| {
-        let output = Command::new(program()).args(words.split(' ')).current_dir(directory).output().expect("it runs");
+        let output = offline_program().args(words.split(' ')).current_dir(directory).output().expect("it runs");
         assert!(output.status.success(), "{words}: {}", text(&output));
         text(&output)
     };

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command};
 use k8s_openapi::ByteString;
 
 use super::{consistent_backups::postgres_programs, directory, endpoint};
-use crate::cluster::harness::{LabCluster, beside_program, busybox_root, run, string, text};
+use crate::cluster::harness::{LabCluster, beside_program, busybox_root, offline_program, run, string, text};
 
 const PROJECT: &str = "
 name: shop
@@ -127,7 +127,8 @@ fn a_compose_application_serves_again_after_two_commands_on_new_machines() {
         text(&output)
     };
     assert!(succeeds(&["--check"]).contains("it can be restored"));
-    let said = succeeds(&["--data-dir", &data_dir, "--name", "s1", "--advertise", &address]);
+    let founder = ["--data-dir", &data_dir, "--name", "s1", "--advertise", &address];
+    let said = text(&offline_program().arg("restore").args(opened).args(founder).output().expect("runs"));
     assert!(said.contains(&format!("copepod restore {} --volumes all", opened.join(" "))), "{said}");
     cluster.ok(&["up", "--servers", "1", "--nodes", "1", "--separate-images"]);
     assert!(cluster.ok(&["get", "node", "n2"]).contains("NotReady"));
