@@ -208,7 +208,7 @@ impl<'a> Transactions<'a> {
             if refusal.reason() == TXN_TOO_LARGE && !order.source.is_null() {
                 *self.loss.borrow_mut() = Some(format!(
                     "the release does not keep the project's files, so `copepod env set` takes effect only with the \
-                     next apply: {why}; move large \
+                     next apply, and that needs all of its -f, --env-file and --profile flags: {why}; move large \
                      files into an image"
                 ));
                 self.release.replace(Some(ReleaseOrder { source: Value::Null, ..order }));

@@ -114,11 +114,11 @@ impl ProjectInput {
         self.compare_inputs(&remembered, names, &profiles, facts)
     }
 
-    /// Returns the inputs of the live release. If none has rolled out yet, the next apply retries the newest one.
+    /// Returns the inputs of the live release. If it has no source, the next apply retries the newest release.
     fn remembered_inputs(&self, facts: &ProjectFacts) -> Decided<RememberedInputs> {
         let mut project = self.stored.clone();
         let newest = self.stored.history.as_ref().and_then(|history| history.newest());
-        if let Some(newest) = newest.filter(|newest| self.stored.live().is_none() && !newest.is_undone())
+        if let Some(newest) = newest.filter(|newest| self.stored.recording.is_none() && !newest.is_undone())
             && let Some(content) = facts.content(newest)?
         {
             project.set_released(content)?;

@@ -101,9 +101,16 @@ impl EditedProject<'_> {
     }
 
     fn store_file(&mut self, path: &Path, values: &VariableValues) -> Result<Vec<String>, ProjectError> {
-        let file = self.identify(path)?;
+        let mut file = self.identify(path)?;
+        let mut env_files = self.env_files();
+
+        // The first apply may have other Compose files than this directory, and those may list the file.
+        if self.recording.files.is_empty() && file == DOT_ENV && !path.ends_with(DOT_ENV) {
+            file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            env_files = None;
+        }
+
         let is_flag = self.recording.env_file_flags.iter().any(|flag| Path::new(flag).ends_with(&file));
-        let env_files = self.env_files();
         let fills_references = file == DOT_ENV || is_flag || env_files.is_none();
 
         if env_files.is_none() {
