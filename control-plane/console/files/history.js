@@ -18,7 +18,7 @@ function undo({ transaction, user, at }) {
     const { objects } = await post("/copepod/v1/undo", { transaction });
     return { objects, purpose: { undo: transaction } };
   };
-  transact({ title: `Undo transaction ${transaction}`, text: `Reverts what ${user} changed at ${moment(at)}. The files of a deleted PVC come back while its node keeps them, which is up to a week. The contents of a deleted namespace do not.`, verb: "Undo", prepare });
+  transact({ title: `Undo transaction ${transaction}`, text: `Reverts what ${user} changed at ${moment(at)}. The files of a deleted PVC come back while its node keeps them, which is up to a week. Of a deleted namespace, only the PVCs come back.`, verb: "Undo", prepare });
 }
 
 function entry(txn, question, namespace) {
