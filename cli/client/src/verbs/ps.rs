@@ -75,8 +75,9 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
     }
 
     let mut lines = Vec::new();
+    let mut warnings = BTreeSet::new();
     for (namespace, services) in listed.iter().filter(|(_, services)| !services.is_empty()) {
-        lines.extend(describe(services, client, namespace).await?);
+        lines.extend(describe(services, client, namespace, &mut warnings).await?);
     }
     let (rows, items): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
 
@@ -90,10 +91,18 @@ pub async fn run(args: PsArgs, client: &Client, namespace: &str) -> CliResult {
         let first_column = usize::from(!all_namespaces);
         print_table(&Vec::from_iter([&heading].into_iter().chain(&rows).map(|row| &row[first_column..])));
     }
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
     Ok(())
 }
 
-async fn describe(listed: &[ListedService], client: &Client, namespace: &str) -> CliResult<Vec<ServiceLine>> {
+async fn describe(
+    listed: &[ListedService],
+    client: &Client,
+    namespace: &str,
+    warnings: &mut BTreeSet<String>,
+) -> CliResult<Vec<ServiceLine>> {
     let all_pods = OwnedPods::read(client, namespace).await?;
     let services = client.api::<Service>(namespace).all().await?;
 
