@@ -188,7 +188,7 @@ impl ImageRestore<'_> {
         for object in lacking {
             // A commit names the manifest, and would undo a push that has come meanwhile.
             self.is_on_nodes(image, &object.name)?;
-            self.cluster.wait(upload(object).commit(&object.spec.image, &image.manifest, &[]))?;
+            self.cluster.wait(upload(object).commit(&object.spec.image, &image.manifest, &[], None))?;
         }
         Ok(format!("{size}, restored on node {}", begun.node))
     }
