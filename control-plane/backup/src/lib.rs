@@ -10,7 +10,6 @@ pub use copepod_archive::size_for_people;
 mod claims;
 mod destination;
 mod encrypted_file;
-mod host_paths;
 mod images;
 mod left_out;
 mod needs;
@@ -27,7 +26,6 @@ mod tests;
 pub use claims::SavedVolume;
 pub use destination::BackupDestination;
 pub use encrypted_file::{ENCRYPTED_BEGINNING, decrypt_backup_file, write_backup_file};
-pub use host_paths::{host_data_of, inspect_host_path, unsaved_host_data};
 pub use images::{SavedImage, check_image, images_in_use};
 pub use left_out::left_out;
 pub use needs::unmet_needs;
@@ -40,6 +38,9 @@ pub use restore::{
     BackupReader, check_and_measure_records, check_and_measure_volume, check_volume, extract_volume, measure_volume,
     send_records, send_volume,
 };
-pub use save::{BackupReport, BackupScope, BackupSource};
+pub use save::{
+    BackupReport, BackupScope, BackupSource,
+    host_paths::{host_data_of, inspect_host_path, unsaved_host_data},
+};
 pub use store::{BackupStore, DirectoryStore, S3Store};
 pub use stream::{BackupStreamReader, STREAM_BEGINNING, save_to_stream};

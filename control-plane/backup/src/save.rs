@@ -3,6 +3,7 @@
 //! captures them at one moment.
 
 mod ahead;
+pub(crate) mod host_paths;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -16,7 +17,7 @@ use copepod_archive::{
     TreeEntry, TreeEntryKind, VerifiedRecord, VolumeLink, VolumeOperation, malformed,
 };
 
-use crate::{ObjectSource, SavedImage, SavedVolume, host_paths, images_in_use};
+use crate::{ObjectSource, SavedImage, SavedVolume, images_in_use};
 
 /// Ids in one record: 512 KiB.
 const IDS_AT_ONCE: usize = 16_384;

@@ -120,9 +120,6 @@ pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Valu
 /// Applies the `x-copepod` of a path of the node, which the pod has as `volume`.
 pub(super) fn configure_path_of_node(pod: &mut Pod, volume: &str, extension: Option<&YamlNode>) -> Checked {
     let Some(extension) = extension else { return Ok(()) };
-    if !extension.is_map() {
-        return Err(extension.expected("a mapping"));
-    }
     if let Some(other) = extension.children().iter().find(|child| *child.key != *"backup") {
         return Err(other.message("a path of the node takes only x-copepod.backup; use a named volume with `seed`"));
     }

@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use self::{
     services::StoppedServices,
-    targets::{PathChoice, SavedPath},
+    targets::{HostPathChoice, SavedPath},
 };
 use super::{
     batch::VolumePlan,
@@ -111,7 +111,7 @@ impl<'a> HostPathRestore<'a> {
         let mut plans = Vec::new();
         for path in self.saved.clone().iter().filter(|path| !only_lost || lost.names.contains(&path.data.node)) {
             let SavedVolume { namespace, name, .. } = &path.volume;
-            let choice = PathChoice {
+            let choice = HostPathChoice {
                 used: &self.used,
                 saved: &self.saved,
                 lost: &lost.names,

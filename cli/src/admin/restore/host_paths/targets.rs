@@ -17,7 +17,7 @@ pub(super) struct SavedPath {
     pub is_in_newest: bool,
 }
 
-pub(super) struct PathChoice<'a> {
+pub(super) struct HostPathChoice<'a> {
     /// The paths that the cluster's services write to.
     pub used: &'a [HostData],
     pub saved: &'a [SavedPath],
@@ -31,7 +31,7 @@ pub(super) struct PathChoice<'a> {
     pub is_unasked: bool,
 }
 
-impl PathChoice<'_> {
+impl HostPathChoice<'_> {
     /// Returns the node, or why the path is skipped.
     pub fn node_for(&self, path: &SavedPath) -> Result<String, &'static str> {
         let own = &path.data;
@@ -89,7 +89,7 @@ mod tests {
 
         let lost = ["lost".to_owned()];
         let choice =
-            PathChoice { used: &used, saved: &saved, lost: &lost, other_node, is_named, is_unasked: !is_named };
+            HostPathChoice { used: &used, saved: &saved, lost: &lost, other_node, is_named, is_unasked: !is_named };
         choice.node_for(&saved[0]).ok()
     }
 

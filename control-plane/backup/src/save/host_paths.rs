@@ -10,7 +10,8 @@ use copepod_api::{
 };
 use copepod_archive::{HostPathFiles, HostPathState, VolumeOperation};
 
-use crate::{BackupSource, ObjectSource, SavedVolume};
+use super::BackupSource;
+use crate::{ObjectSource, SavedVolume};
 
 /// How many paths one line lists.
 const PATHS_MAX: usize = 5;
@@ -34,7 +35,7 @@ pub fn inspect_host_path(source: &dyn BackupSource, data: &HostData) -> io::Resu
 }
 
 /// Returns the volumes to save, and a line about those that are left out. One whose node does not answer has a failure.
-pub(crate) fn select(
+pub(super) fn select(
     source: &dyn BackupSource,
     selector: &ClaimSelector,
     is_wanted: bool,
