@@ -62,6 +62,10 @@ pub async fn run(args: VolumePromoteArgs, client: &Client, namespace: Option<&st
 
     let mut possible: Vec<&PlannedPromotion> = plans.iter().filter(|planned| planned.source.is_some()).collect();
     let mut n_left = plans.len() - possible.len();
+    if args.dry_run && n_left > 0 {
+        // The real command is refused for its hazards before it fails for the volumes that stay.
+        client.consent().finish()?;
+    }
     if !args.dry_run {
         // Standbys take no time, so their pods need not wait for restores.
         possible.sort_by_key(|planned| planned.source.as_ref().is_some_and(|source| source.backup.is_some()));
