@@ -141,7 +141,7 @@ fn the_files_survive_delete_f_and_return_with_the_undo_of_a_namespaces_deletion(
     let deletion = history.lines().find(|line| line.contains("kubectl")).expect(&history);
     cluster.ok(&["undo", deletion.split_whitespace().next().unwrap()]);
     cluster.ok(&apply);
-    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "ls", "/data/rows", "/wal/log"]);
+    cluster.ok(&["exec", "-n", "shop", "db-0", "--", "cat", "/data/rows", "/wal/log"]);
 
     // A preview environment gives up its files, and then begins empty without a flag.
     cluster.ok(&["delete", "namespace", "shop", "--accept", "deletes-data:shop"]);
