@@ -10,7 +10,7 @@ mod rehearsal;
 mod unfinished_jobs;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, Read},
     path::{Path, PathBuf},
@@ -257,7 +257,8 @@ fn awaited_paths(view: &View, claims: &[SavedVolume]) -> io::Result<String> {
         let used = copepod_backup::host_data_of(&ViewObjects(view.clone()))?;
         saved.retain(|data| used.iter().any(|it| it.awaited_line() == data.awaited_line()));
     }
-    Ok(Vec::from_iter(saved.iter().map(|data| data.awaited_line())).join("\n"))
+    let lines = BTreeSet::from_iter(saved.iter().map(|data| data.awaited_line()));
+    Ok(Vec::from_iter(lines).join("\n"))
 }
 
 /// Keeps a restored cluster from acting before its volumes are back. Pods would start on empty directories; schedules

@@ -99,7 +99,7 @@ impl PodVolumes {
         let current = progress.clone();
         let work = move || {
             let config = PodConfiguration { view: &self.view.current(), pod: &pod, volumes: &published };
-            if !self.node.is_simulated && !self.checkpoints.is_running(&pod_ref(&pod)) {
+            if !self.node.is_simulated {
                 awaited_paths::check(&config.view.network().awaited_host_paths(), &pod)?;
             }
             let sources = PodSources { volumes: &self, config, pod_ips: &ips, images: &images, current: &current };

@@ -160,7 +160,8 @@ impl<'a> HostPathRestore<'a> {
         for planned in self.planned.iter().filter(|_| !self.restore.options.in_use) {
             for [namespace, _, service] in &planned.users {
                 let effect = format!("stop the service {service} while {} is restored", planned.target);
-                let hazard = Hazard::new(HazardKind::Downtime, format!("{namespace}/{service}"), effect);
+                let hazard = Hazard::new(HazardKind::Downtime, format!("{namespace}/{service}"), effect)
+                    .with_fix("stop the services of a host path first, or allow their restart with --in-use");
                 if hazards.iter().all(|known| known.id != hazard.id) {
                     hazards.push(hazard);
                 }

@@ -63,7 +63,7 @@ pub(super) fn select(
         match inspect_host_path(source, &data) {
             Ok(HostPathState::Files(files)) => found.push((HostData { is_file: files.is_file, ..data }, files)),
             Ok(HostPathState::Missing) => (),
-            Ok(HostPathState::System) => left_out.extend(listed(&[data], "a socket, a device or of the system")),
+            Ok(HostPathState::System) => left_out.extend(listed(&[data], "a socket, a device or a system directory")),
             Err(error) => {
                 failed.push(SavedVolume { failure: Some(error.to_string()), ..SavedVolume::of_host_data(&data) });
             }
