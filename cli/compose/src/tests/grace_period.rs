@@ -4,10 +4,9 @@ use copepod_api::compose::{lifecycle::UNHANDLED_STOP_ANNOTATION, pod_template};
 
 use super::*;
 
-/// Returns the workload of the service `app`. Another service depends on it with this condition.
-fn workload(is_previous_level: bool, live: &[Value], keys: &str, condition: &str) -> Value {
-    let file =
-        format!("services: {{app: {{{keys}}}, web: {{image: web, depends_on: {{app: {{condition: {condition}}}}}}}}}");
+/// Returns the workload of the service `app`, beside these other services.
+fn workload(is_previous_level: bool, live: &[Value], keys: &str, others: &str) -> Value {
+    let file = format!("services: {{app: {{{keys}}}, {others}}}");
     let project = ComposeProject {
         files: vec![("compose.yaml", file.as_str())],
         directory: "/shop".into(),
@@ -21,7 +20,7 @@ fn workload(is_previous_level: bool, live: &[Value], keys: &str, condition: &str
 }
 
 fn service(is_previous_level: bool, live: &[Value], keys: &str) -> Value {
-    workload(is_previous_level, live, keys, "service_started")
+    workload(is_previous_level, live, keys, "")
 }
 
 /// Returns the seconds for a process that handles SIGTERM, and for one that does not if they differ.
@@ -55,7 +54,8 @@ fn a_running_service_gets_the_longer_default_with_its_next_change() {
 
 #[test]
 fn a_migration_has_the_same_name_with_either_default() {
-    let [old, new] = [true, false].map(|level| workload(level, &[], "image: app", "service_completed_successfully"));
+    let web = "web: {image: web, depends_on: {app: {condition: service_completed_successfully}}}";
+    let [old, new] = [true, false].map(|level| workload(level, &[], "image: app", web));
     assert_eq!([seconds(&old).0, seconds(&new).0], [10, 30]);
     assert_eq!(old["metadata"]["name"], new["metadata"]["name"]);
 }
