@@ -124,7 +124,8 @@ def remove_node(scene: Scene, turn: Turn) -> None:
             return
         node.is_member = False
         scene.machines.power_off(node)
-        scene.admin("delete", "node", node.name)
+        # The node may keep copies from an earlier restore or deletion.
+        scene.admin("delete", "node", node.name, "--accept", f"strands-data:node/{node.name}")
 
 
 def replace_node(scene: Scene, turn: Turn) -> None:

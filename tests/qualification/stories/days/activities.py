@@ -336,7 +336,8 @@ def retire_machine(team: Team, dice: Random) -> None:
     team.run(ADA, "server", "remove", server.name)
     site.switch_off(server)
     site.switch_off(node)
-    team.run(ADA, "delete", "node", node.name)
+    # The node may keep copies from an earlier restore or deletion.
+    team.run(ADA, "delete", "node", node.name, "--accept", f"strands-data:node/{node.name}")
 
 
 ACTIVITIES: dict[str, Callable[[Team, Random], None]] = {
