@@ -171,8 +171,7 @@ impl ProjectInput {
 
     /// Assigns the env files that were stored before any Compose file was known.
     pub(crate) fn assign_stored_files(&mut self) -> Result<(), ProjectError> {
-        let stored = &self.stored.variables;
-        if self.is_replay() || stored.is_empty() || self.stored.live().is_some() && stored.files.origins.is_empty() {
+        if self.is_replay() || self.stored.variables.files.origins.is_empty() {
             return Ok(());
         }
 

@@ -63,13 +63,9 @@ impl EditedProject<'_> {
             return Ok(());
         }
 
-        let files = &mut self.stored.files;
-        let origins = std::mem::take(&mut files.origins);
-        let stored: BTreeSet<String> = files.scopes.values().flatten().chain(files.values.keys()).cloned().collect();
-
         let mut reassigned = Vec::new();
-        for old in stored {
-            let new = self.identify(Path::new(origins.get(&old).unwrap_or(&old)))?;
+        for (old, path) in std::mem::take(&mut self.stored.files.origins) {
+            let new = self.identify(Path::new(&path))?;
             if new == old {
                 continue;
             }

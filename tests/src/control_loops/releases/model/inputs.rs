@@ -211,11 +211,11 @@ fn only_a_new_warning_is_not_marked_as_repeated() {
         assert!(!plan.warnings.is_empty());
         plan.warnings.iter().filter(|warning| !plan.repeated_warnings.contains(*warning)).count()
     };
-    let web = "services:\n  web: {image: web, volumes: ['/srv:/srv']}\n";
+    let web = "services:\n  web: {image: web, environment: {MASK: 022}}\n";
 
     let mut shop = Shop::new();
     assert_eq!(new_warnings(&shop, web), 1);
     shop.deploy("", &[("compose.yaml", web)]);
     assert_eq!(new_warnings(&shop, &format!("# moved\n{web}")), 0);
-    assert_eq!(new_warnings(&shop, &format!("{web}  db: {{image: db, volumes: ['/srv:/srv']}}")), 2);
+    assert_eq!(new_warnings(&shop, &format!("{web}  db: {{image: db, environment: {{MASK: 022}}}}")), 2);
 }
