@@ -95,7 +95,7 @@ pub fn plan_rollback(target: &Release, must_keep: bool, facts: &ProjectFacts) ->
         // The Secrets are part of neither release, so the rollback leaves them alone.
         stored.clear();
     }
-    plan.reverted = &stored | &replay.as_ref().map(ReleaseReplay::local_changes).unwrap_or_default();
+    plan.reverted = &stored | &replay.as_ref().map(|replay| replay.local_changes(&restored)).unwrap_or_default();
 
     let changes_code = replay.as_ref().map_or(!live.has_same_images(target), |replay| replay.changes_code);
     let selectors = replay.map(|replay| replay.selectors).unwrap_or_default();
@@ -256,10 +256,12 @@ impl ReleaseReplay {
         Ok(Some(ReleaseReplay { before, kept, after, source, ambiguous, selectors, changes_code }))
     }
 
-    /// Returns the variables from a shell or a local file that have changed since that release.
-    fn local_changes(&self) -> BTreeSet<String> {
+    /// Returns the variables from a shell or a local file that have changed since that release, which had `stored`.
+    fn local_changes(&self, stored: &StoredVariables) -> BTreeSet<String> {
+        let services =
+            released_services(&StoredProject { released_variables: stored.clone(), ..self.kept.clone() }, false);
         let running = RunningVariables { released: self.before.clone(), ..RunningVariables::default() };
-        let changes = judge(&running, &self.after, &self.kept.variables, &TrackedSources::default(), &|_| None).changes;
+        let changes = judge(&running, &services, stored, &TrackedSources::default(), &|_| None).changes;
         changes.into_values().flat_map(BTreeMap::into_keys).chain(self.ambiguous.iter().cloned()).collect()
     }
 }
