@@ -97,7 +97,7 @@ pub fn plan_rollback(target: &Release, must_keep: bool, facts: &ProjectFacts) ->
     }
     plan.reverted = &stored | &replay.as_ref().map(|replay| replay.local_changes(&restored)).unwrap_or_default();
 
-    let changes_code = replay.as_ref().map_or(!live.has_same_images(target), |replay| replay.changes_code);
+    let changes_code = replay.as_ref().map_or(!runs_same_images(live, target), |replay| replay.changes_code);
     let selectors = replay.map(|replay| replay.selectors).unwrap_or_default();
     let mut fix = "to keep the current variables, add --keep-variables".to_owned();
     let mut guarded = current.variables.differing_from(&current.released_variables);
@@ -233,7 +233,7 @@ impl ReleaseReplay {
         let (Some(live), Some(newer), Some(older)) = (current.live(), &current.recording, &restored.recording) else {
             return Ok(None);
         };
-        let changes_code = !live.has_same_images(target) || !newer.has_same_files(older);
+        let changes_code = !runs_same_images(live, target) || !newer.has_same_files(older);
 
         let before = released_services(&restored, false);
         let running = released_services(&current, false);
@@ -266,6 +266,17 @@ impl ReleaseReplay {
     }
 }
 
+/// Returns whether two releases run the same images. A rollback pins the tags that its target had without a pin.
+fn runs_same_images(one: &Release, other: &Release) -> bool {
+    fn tags(release: &Release) -> BTreeSet<&str> {
+        release.spec.images().map(|image| pulled_images::unpinned(image).map_or(image, |(tag, _)| tag)).collect()
+    }
+
+    let known = digests(other);
+    let agrees = |(name, digest): (&String, &String)| known.get(name).is_none_or(|known| known == digest);
+    tags(one) == tags(other) && digests(one).iter().all(agrees)
+}
+
 /// Returns the digests of a release's pulled images, by complete name.
 fn digests(release: &Release) -> BTreeMap<String, String> {
     let observed = release.status.digests.iter().map(|(image, digest)| (image.as_str(), digest.as_str()));
@@ -277,4 +288,25 @@ fn digests(release: &Release) -> BTreeMap<String, String> {
         }
     }
     digests
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::releases::ReleasedObject;
+
+    use super::*;
+
+    #[test]
+    fn pinning_a_tag_changes_no_code() {
+        let pinned = |digit: &str| pulled_images::pinned("web:1", &format!("sha256:{}", digit.repeat(64))).unwrap();
+        let release = |image: &str| {
+            let mut release = Release::default();
+            release.spec.objects.push(ReleasedObject { images: vec![image.to_owned()], ..Default::default() });
+            release
+        };
+
+        for (image, expected) in [("web:1".to_owned(), true), ("web:2".to_owned(), false), (pinned("b"), false)] {
+            assert_eq!(runs_same_images(&release(&pinned("a")), &release(&image)), expected, "{image}");
+        }
+    }
 }
