@@ -443,7 +443,7 @@ fn a_service_that_stops_first_runs_while_its_dependency_downloads() {
             object["spec"]["template"]["metadata"]["annotations"]["setting"] = json!(setting);
             apply::<Deployment>(name, object)
         });
-        services.to_vec()
+        services.into_iter().chain([apply::<ConfigMap>("settings", json!({}))]).collect::<Vec<_>>()
     };
     let mut cluster = prepared();
     cluster.release(version("db:1", "a")).unwrap();
@@ -492,6 +492,7 @@ fn a_pod_does_not_stop_while_the_node_of_its_volume_is_cordoned() {
     assert_eq!((cluster.newest_phase(), &cluster.pod_uids()), (ReleasePhase::Progressing, &first));
 
     cluster.submit(&[cordon(false)]);
+    cluster.settle();
     cluster.downloads_are(&PrefetchState::Pulled);
     assert_eq!(cluster.newest_phase(), ReleasePhase::Succeeded);
 }
