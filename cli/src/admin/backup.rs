@@ -56,7 +56,7 @@ pub struct Backup {
     volumes: String,
     /// After a backup to a repository, keep the newest N backups with the same selector and N good copies of each PVC,
     /// and delete older ones that no other --keep flag retains. The last good copy of a deleted PVC is also kept
-    /// [default: keep all; 1 if another --keep flag is set]
+    /// [default: keep all; with only other --keep flags, the omitted numbers are those of a new schedule]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[command(flatten)]
@@ -269,8 +269,8 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
 fn prune(repository: &BackupRepository, backup: &Backup, id: &str) -> CliResult {
     const FAILURE: &str = "the backup was written, but old backups could not be deleted";
 
-    let Some(last) = backup.keep.or(backup.options.has_tiers().then_some(1)) else { return Ok(()) };
-    let [hourly, daily, weekly] = backup.options.tiers().map(|count| count as usize);
+    let Some((last, tiers)) = backup.options.manual_retention(backup.keep) else { return Ok(()) };
+    let [hourly, daily, weekly] = tiers.map(|count| count as usize);
     let retention = BackupRetention { last: last as usize, hourly, daily, weekly };
 
     for line in repository.prune(id, retention, Timestamp::now()).context(FAILURE)?.lines() {

@@ -3,13 +3,8 @@
 use clap::Args;
 use copepod_api::backups::{BackupScheduleOptions, BackupScheduleSpec, SUGGESTED_DESTINATION};
 
-use super::options::BackupOptionArgs;
+use super::options::{BackupOptionArgs, KEEP_DEFAULT, TIERS_DEFAULT};
 use crate::error::{CliError, CliResult};
-
-const KEEP_DEFAULT: u32 = 14;
-
-/// Hourly, daily and weekly. However often a schedule runs, it reaches back six to seven weeks with at most 53 backups.
-const TIERS_DEFAULT: [u32; 3] = [24, 7, 8];
 
 /// Enough to dump a database of some gigabytes.
 const HOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 600;
