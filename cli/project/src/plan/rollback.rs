@@ -9,7 +9,7 @@ use copepod_api::{
     compose::{pod_template, tracked_files::TRACKED_ANNOTATION_PREFIX},
     hazards::{Hazard, HazardKind},
     json::map_at,
-    pulled_images::{self, TagRefresh, without_pin},
+    pulled_images::{self, TagRefresh},
     pushed_images::complete_name,
     releases::{Release, ReleaseCause, ReleaseHistory, ReleaseOrder},
     transactions::ApplyRequest,
@@ -199,15 +199,6 @@ pub fn unreverted_files(target: &Release, facts: &ProjectFacts) -> Decided<Vec<S
 fn has_apply_since(history: &ReleaseHistory, target: &Release) -> bool {
     let mut later = history.all().iter().take_while(|release| release.spec.number > target.spec.number);
     later.any(|it| it.spec.cause == ReleaseCause::Apply && it.status.rolled_out_at.is_some() && !it.is_undone())
-}
-
-/// A release from before pins has only a tag, which counts as the same code as a pin of that tag.
-fn has_other_images(one: &Release, other: &Release) -> bool {
-    let is_same = |one: &str, other: &str| [one, without_pin(one)].contains(&other) || one == without_pin(other);
-    let has_more = |one: &Release, other: &Release| {
-        one.spec.images().any(|image| !other.spec.images().any(|known| is_same(image, known)))
-    };
-    has_more(one, other) || has_more(other, one)
 }
 
 fn differing(one: &StoredVariables, other: &StoredVariables) -> BTreeSet<String> {
