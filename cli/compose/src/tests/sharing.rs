@@ -61,7 +61,6 @@ fn one_warning_reports_what_is_lost() {
     let rest = "  db: {image: web}";
     for (keys, expected, misleading) in [
         ("volumes: ['/var/lib/docker/:/docker:ro']", "finds no containers", "named volume"),
-        ("volumes: ['/var/lib/docker/volumes/old/_data:/data']", "not in backups", "finds no containers"),
         ("depends_on: {db: {condition: service_started, restart: true}}", "rollout restart", "not supported"),
         ("networks: {default: {ipv4_address: 192.0.2.2, ipv6_address: 'fd00::2'}}", "ipv4_address", "ipv6_address"),
         ("networks: {default: {ipv6_address: 'fd00::2'}}", "ipv6_address", "ipv4_address"),
@@ -72,6 +71,9 @@ fn one_warning_reports_what_is_lost() {
         let warning = all["warnings"][0].as_str().unwrap();
         assert!(warning.contains(expected) && !warning.contains(misleading), "{keys}: {warning}");
     }
+
+    let data = web("volumes: ['/var/lib/docker/volumes/old/_data:/data']", rest);
+    assert_eq!(data["warnings"].as_array().map(Vec::len), Some(0), "{data}");
 }
 
 #[test]
