@@ -136,7 +136,8 @@ pub fn refusal_of(manifest: &ObjectManifest, status: &Status) -> CliError {
 fn name_collision(manifest: &ObjectManifest, failure: CliError) -> CliError {
     let project = manifest.compose_project.as_deref().unwrap_or_default();
     let arguments: Vec<String> = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned()).collect();
-    failure.hint(collision::hint(project, &manifest.namespace, &arguments)).caused_by(FailureCause::NameCollision)
+    let hint = collision::hint(project, manifest.other_project.as_deref(), &manifest.namespace, &arguments);
+    failure.hint(hint).caused_by(FailureCause::NameCollision)
 }
 
 /// Reads again what was read before.

@@ -43,6 +43,12 @@ pub struct ProjectInput {
     pub file_choice: FileChoice,
     /// The Compose files that were found in a directory, and that no `-f` specifies.
     pub found_files: Vec<String>,
+    /// Whether only a release can select the files, because there is no `-f` and none has a standard name.
+    pub needs_release: bool,
+    /// Whether a release has selected among files without a standard name.
+    is_selected_by_release: bool,
+    /// The value of `--project-name`, or empty.
+    specified_name: String,
     pub(crate) inputs: InputReport,
     /// The services that the live release has, and that are deleted if they have left the files.
     prunable_services: BTreeSet<String>,
@@ -79,11 +85,19 @@ impl ProjectInput {
             && copepod_compose::is_named_after_directory(&recording.described(), &*machine);
 
         // If it has no name, the conversion says why.
+        let specified_name = recording.name.clone();
         if let Some(name) = copepod_compose::project_name(&recording.described(), &*machine) {
             recording.name = name;
         }
         let is_downloaded = origin == ComposeOrigin::Download;
-        ProjectInput { recording, machine: Some(machine), is_downloaded, has_default_name, ..ProjectInput::default() }
+        ProjectInput {
+            recording,
+            machine: Some(machine),
+            is_downloaded,
+            has_default_name,
+            specified_name,
+            ..ProjectInput::default()
+        }
     }
 
     pub fn of_recording(recording: ProjectRecording, stored: StoredProject) -> ProjectInput {

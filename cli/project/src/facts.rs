@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_api::{
-    Kind, Resource, StatusResult,
+    Kind, Resource, StatusResult, Timestamp,
     compose::lifecycle::ImageMetadata,
     projects::ObjectOwner,
     pulled_images::ImageChoice,
@@ -56,6 +56,8 @@ pub struct ProjectFacts {
     pub commits: Answers<(PathBuf, String), Option<bool>>,
     /// Whether a commit is certainly no ancestor of the one that a directory is at.
     pub missing_ancestors: Answers<(PathBuf, String), bool>,
+    /// Whether a file has had a text in the history of its checkout, at or after a time.
+    pub merged_files: Answers<(PathBuf, String, Timestamp), bool>,
     /// The projects of all Compose files in a repository, or `None` if Git cannot list them.
     pub compose_projects: Answers<PathBuf, Option<Vec<String>>>,
 }

@@ -2,10 +2,14 @@
 
 mod printed;
 
-use std::{collections::BTreeSet, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use copepod_api::{
     Key, Kind,
+    compose::PROJECT_LABEL,
     decode::{self, DecodeLimits},
     json::{self, set_field, text_at},
     projects::ObjectOwner,
@@ -52,6 +56,8 @@ pub struct ObjectManifest {
     pub name: String,
     /// The Compose project that its labels state, as those in the output of `convert` and `get` do.
     pub compose_project: Option<String>,
+    /// The Compose project of the live object with this name, if that is another one.
+    pub other_project: Option<String>,
     pub source: ManifestPosition,
 }
 
@@ -117,7 +123,7 @@ impl ObjectManifest {
             Some(ObjectOwner::Compose(project)) => Some(project),
             _ => None,
         };
-        Ok(ObjectManifest { json, kind, namespace: chosen, name, compose_project, source })
+        Ok(ObjectManifest { json, kind, namespace: chosen, name, compose_project, other_project: None, source })
     }
 
     /// Decodes the object.
@@ -221,6 +227,21 @@ pub fn short(line: &str) -> String {
 pub fn label(kind: &Kind, name: &str) -> String {
     let dot = if kind.group.is_empty() { "" } else { "." };
     format!("{}{dot}{}/{name}", kind.singular, kind.group)
+}
+
+/// Notes the other Compose projects that have `live` objects with the names of these manifests.
+pub(crate) fn note_other_projects(manifests: &mut [ObjectManifest], live: &[Value]) {
+    let mut projects = BTreeMap::new();
+    for object in live {
+        if let Some(project) = object["metadata"]["labels"][PROJECT_LABEL].as_str() {
+            projects.insert((text_at(object, "kind").to_owned(), text_at(object, "metadata.name").to_owned()), project);
+        }
+    }
+
+    for manifest in manifests {
+        let project = projects.get(&(manifest.kind.name.to_string(), manifest.name.clone())).copied();
+        manifest.other_project = project.filter(|it| manifest.compose_project.as_deref() != Some(*it)).map(Into::into);
+    }
 }
 
 /// Sorts manifests into an order in which they can be created.

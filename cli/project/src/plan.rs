@@ -5,6 +5,8 @@ mod external_volumes;
 mod inline_values;
 pub mod rollback;
 mod salts;
+mod selection;
+mod stale;
 pub mod variables;
 mod warnings;
 
@@ -292,6 +294,7 @@ fn plan_compose(
     plan.manifests.extend(conversion::manifests(objects, &intent.namespace)?);
     manifest::sort(&mut plan.manifests);
     check_manifests(intent, plan)?;
+    manifest::note_other_projects(&mut plan.manifests, &live);
 
     if let Some(history) = projects.first().and_then(|project| project.stored.history.as_ref()) {
         steps.obsolete.extend(images.rename_jobs(&mut plan.manifests, history, &live)?);
@@ -309,6 +312,9 @@ fn plan_compose(
 
     plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
     plan.hazards.extend(projects.iter().flat_map(|project| project.inputs.hazards.iter().cloned()));
+    if let ([project], false) = (&projects[..], intent.is_for_names_only) {
+        plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
+    }
     if let Some(prune) = &mut plan.request.prune {
         prune.keep = steps.idle.iter().filter_map(deletion).map(|kept| kept.place).collect();
     }

@@ -7,6 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use copepod_api::Timestamp;
 use copepod_compose::with_slashes;
 
 use crate::manifests;
@@ -45,6 +46,19 @@ pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
         && git(directory, &["rev-parse", "--is-shallow-repository"]).is_some_and(|answer| answer == "false")
 }
 
+/// Returns whether a file has had this text in the history of its checkout, at or after a time.
+pub fn has_had_text(path: &Path, text: &str, since: Timestamp) -> Option<bool> {
+    let (directory, name) = (path.parent()?, path.file_name()?.to_str()?);
+    let blob = git_with_input(directory, &["hash-object", "--stdin", &format!("--path={name}")], input_of(text)?)?;
+    if git(directory, &["rev-parse", &format!("HEAD:./{name}")]).is_some_and(|current| current == blob) {
+        return Some(true);
+    }
+
+    // This finds a commit that has added or replaced the text.
+    let (since, object) = (format!("--max-age={}", since.as_second()), format!("--find-object={blob}"));
+    git(directory, &["log", "--format=%H", &since, &object, "HEAD"]).map(|commits| !commits.is_empty())
+}
+
 /// Returns the projects of the Compose files in a repository that Git does not ignore.
 pub fn compose_projects(top: &Path) -> Option<Vec<String>> {
     let listed = git(top, &["ls-files", "-z", "--cached", "--others", "--exclude-standard", "*.yaml", "*.yml"])?;
@@ -65,11 +79,8 @@ pub fn ignored(top: &Path, paths: &[&str]) -> Option<BTreeSet<String>> {
     let prefix = with_slashes(&top.strip_prefix(directory).ok()?.join(""));
     let prefix = if prefix.is_empty() { "./".to_owned() } else { format!("./{}/", prefix.trim_end_matches('/')) };
 
-    let mut input = tempfile::tempfile().ok()?;
-    input.write_all(paths.iter().flat_map(|path| [&prefix, *path, "\0"]).collect::<String>().as_bytes()).ok()?;
-    input.rewind().ok()?;
-
-    let listed = git_with_input(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input.into())?;
+    let input = input_of(&paths.iter().flat_map(|path| [&prefix, *path, "\0"]).collect::<String>())?;
+    let listed = git_with_input(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input)?;
     Some(listed.split_terminator('\0').filter_map(|path| path.strip_prefix(&prefix)).map(str::to_owned).collect())
 }
 
@@ -82,6 +93,13 @@ pub fn ignores_content(directory: &Path) -> bool {
 /// Returns the output of a Git command that succeeds.
 fn git(directory: &Path, words: &[&str]) -> Option<String> {
     git_with_input(directory, words, Stdio::null())
+}
+
+fn input_of(text: &str) -> Option<Stdio> {
+    let mut file = tempfile::tempfile().ok()?;
+    file.write_all(text.as_bytes()).ok()?;
+    file.rewind().ok()?;
+    Some(file.into())
 }
 
 fn git_with_input(directory: &Path, words: &[&str], input: Stdio) -> Option<String> {
@@ -108,6 +126,24 @@ mod tests {
         for (mount, expected) in [("", "a/b.json"), ("data", "a/b.json"), ("clone", ":c a/b.json")] {
             let found = ignored(&top.join(mount), &["a/b.json", ":c"]).unwrap();
             assert_eq!(Vec::from_iter(found).join(" "), expected, "{mount}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs git"]
+    fn a_replaced_text_counts_only_if_it_was_replaced_after_the_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let (top, file) = (directory.path(), directory.path().join("compose.yaml"));
+        git(top, &["init"]).unwrap();
+        for text in ["old", "new"] {
+            std::fs::write(&file, text).unwrap();
+            git(top, &["add", "."]).unwrap();
+            git(top, &["-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "-m", text]).unwrap();
+        }
+
+        let times = [-60, 60].map(|offset| Timestamp::from_second(Timestamp::now().as_second() + offset).unwrap());
+        for (text, expected) in [("new", [true, true]), ("old", [true, false]), ("other", [false, false])] {
+            assert_eq!(times.map(|since| has_had_text(&file, text, since).unwrap()), expected, "{text}");
         }
     }
 

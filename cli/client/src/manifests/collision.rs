@@ -5,14 +5,17 @@ use copepod_api::shell_word;
 /// Flags with a value that the suggested command leaves out.
 const DROPPED_FLAGS: [&str; 4] = ["-n", "--namespace", "-o", "--output"];
 
-/// Returns the hint, which ends with the command. `arguments` are those of the command that failed.
-pub(super) fn hint(project: &str, namespace: &str, arguments: &[String]) -> String {
+/// Returns the hint, which ends with the command. `other` is the Compose project that has the name, if it is known.
+/// `arguments` are those of the command that failed.
+pub(super) fn hint(project: &str, other: Option<&str>, namespace: &str, arguments: &[String]) -> String {
     let own =
         if project == namespace { copepod_compose::project_label(&format!("{project}-2")) } else { project.into() };
+    let other = other.unwrap_or("NAME");
     format!(
-        "this project is named {project}. If both are the same application, set `name:` in the Compose file (or \
-         --project-name) to the other name; --force takes over the objects instead.\n\
-         Otherwise give each project its own namespace (existing volumes and variables stay in {namespace}):\n  \
+        "this project is named {project}. To update the existing application, pass --project-name {other}, or set \
+         `name: {other}` in the Compose file.\n\
+         For a separate application, give each project its own namespace (existing volumes and variables stay in \
+         {namespace}):\n  \
          copepod {} -n {own} --create-namespace",
         apply_arguments(arguments).join(" ")
     )
@@ -59,7 +62,8 @@ mod tests {
             ("home", "env,set,PASSWORD=secret", "apply -f . -n wiki"),
         ] {
             let arguments: Vec<String> = arguments.split(',').map(str::to_owned).collect();
-            let hint = hint("wiki", namespace, &arguments);
+            let hint = hint("wiki", Some("notes"), namespace, &arguments);
+            assert!(hint.contains("pass --project-name notes,"), "{hint}");
             assert!(hint.ends_with(&format!("\n  copepod {expected} --create-namespace")), "{hint}");
         }
     }

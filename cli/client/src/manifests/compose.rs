@@ -68,6 +68,21 @@ fn files_of(directory: &Path) -> Vec<PathBuf> {
     [main].into_iter().chain(first(OVERRIDE_FILES)).collect()
 }
 
+/// Returns the Compose files of a directory, whatever their names are.
+pub(super) fn all_files_in(directory: &Path) -> Vec<PathBuf> {
+    let is_compose =
+        |path: &PathBuf| limited_input::read_text_file(path).is_ok_and(|text| copepod_compose::is_compose(&text));
+
+    let mut files: Vec<PathBuf> = yaml_files(directory).filter(|path| path.is_file() && is_compose(path)).collect();
+    files.sort();
+    files
+}
+
+fn yaml_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.filter(|it| it.extension().is_some_and(|end| end == "yaml" || end == "yml"))
+}
+
 /// Returns the Compose project of a directory, if it has one whose name can be read.
 pub fn project_in(directory: &Path) -> Option<ProjectInput> {
     let options = ComposeOptions::default();
@@ -184,8 +199,7 @@ impl ComposeOptions {
 
 /// Warns of the manifests in the directory of a Compose project, which an apply of that directory does not read.
 pub fn warn_of_manifests(directory: &Path) {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in entries.filter(|it| it.extension().is_some_and(|end| end == "yaml" || end == "yml")) {
+    for path in yaml_files(directory) {
         let text = (Machine { only: None }).text(&path).ok().flatten().unwrap_or_default();
         if ["apiVersion:", "kind:", "metadata:"].iter().all(|key| text.lines().any(|line| line.starts_with(key))) {
             eprintln!("warning: {} is not part of the Compose project; name it with another -f", path.display());

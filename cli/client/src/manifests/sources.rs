@@ -41,6 +41,9 @@ pub struct ManifestSources {
     kustomize: Vec<PathBuf>,
     #[command(flatten)]
     pub compose: ComposeOptions,
+    /// The Compose files of a working directory without a main file, which are read instead of the directory.
+    #[arg(skip)]
+    candidates: Vec<PathBuf>,
 }
 
 impl ManifestSources {
@@ -61,8 +64,11 @@ impl ManifestSources {
             return Ok(());
         }
         if self.compose.files_of(Path::new(".")).is_empty() {
-            return Err(CliError::new("there is no Compose file in the working directory")
-                .hint("specify manifests with -f FILE or -k DIRECTORY"));
+            self.candidates = compose::all_files_in(Path::new("."));
+            if self.candidates.is_empty() {
+                return Err(CliError::new("there is no Compose file in the working directory")
+                    .hint("specify manifests with -f FILE or -k DIRECTORY"));
+            }
         }
 
         self.files.push(".".to_owned());
@@ -87,6 +93,10 @@ impl ManifestSources {
     }
 
     pub async fn read(&self) -> CliResult<Vec<ManifestText>> {
+        if !self.candidates.is_empty() {
+            return self.candidates.iter().map(|path| read_file(path)).collect();
+        }
+
         let mut texts = Vec::new();
         for file in self.files.iter().flat_map(|file| parts(file)) {
             if file == "-" {
@@ -120,6 +130,7 @@ impl ManifestSources {
             _ => (),
         }
         project.found_files = found;
+        project.needs_release = !self.candidates.is_empty();
         Ok(project)
     }
 

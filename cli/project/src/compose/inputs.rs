@@ -16,7 +16,7 @@ use copepod_api::{
 use copepod_compose::{ComposeProject, EnvFileUse, env_file_key, listed_profiles, service_variables, with_slashes};
 
 use super::{
-    ProjectInput,
+    ComposeOrigin, ProjectInput,
     host::{HostPurpose, ProjectHost},
     recording::{InputNames, ProjectRecording, STREAM},
     variables::judgement::RunningVariables,
@@ -58,6 +58,49 @@ struct RememberedInputs {
 }
 
 impl ProjectInput {
+    /// Returns a project for each file that was found in a directory without a main file. Such files are often
+    /// alternatives, such as `local.yml` and `production.yml`, and each may lead to another project.
+    pub(crate) fn candidates(&self) -> Vec<ProjectInput> {
+        let Some(machine) = self.machine.as_ref().filter(|_| self.file_choice == FileChoice::Directory) else {
+            return Vec::new();
+        };
+        let names = self.recording.input_names();
+        if names.files.iter().any(|name| MAIN_FILES.contains(&name.as_str())) {
+            return Vec::new();
+        }
+
+        let candidate = |(file, name): (&(String, String), &String)| {
+            let recording = ProjectRecording {
+                name: self.specified_name.clone(),
+                files: vec![file.clone()],
+                inputs: Some(InputNames { files: vec![name.clone()], ..names.clone() }),
+                ..self.recording.clone()
+            };
+            ProjectInput::of_files(recording, machine.clone(), ComposeOrigin::File)
+        };
+        self.recording.files.iter().zip(&names.files).map(candidate).filter(ProjectInput::has_name).collect()
+    }
+
+    /// Returns whether the live release of a candidate was made from the candidate's file in this directory.
+    pub(crate) fn is_source_of(&self, candidate: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
+        let released = candidate.remembered_inputs(facts)?.names;
+        let own = candidate.recording.input_names();
+
+        let has_first_file = released.files.first().is_some_and(|it| self.recording.input_names().files.contains(it));
+        let is_elsewhere = released.place.is_some() && own.place.is_some() && released.place != own.place;
+        Ok(has_first_file
+            && !is_elsewhere
+            && own.files.iter().all(|name| released.files.contains(name))
+            && (candidate.stored.recording.is_none() || candidate.shares_services(&candidate.stored)))
+    }
+
+    /// Continues the project of a candidate, whose release then selects the files.
+    pub(crate) fn continue_candidate(&mut self, candidate: &ProjectInput) {
+        self.recording.name.clone_from(&candidate.recording.name);
+        self.recording.is_clone = candidate.recording.is_clone;
+        self.is_selected_by_release = true;
+    }
+
     /// Completes the inputs with those of the live release. With `is_lenient`, an override file is not an error.
     pub(crate) fn recall_inputs(&mut self, is_lenient: bool, facts: &ProjectFacts) -> Decided<()> {
         if self.is_replay() {
@@ -80,14 +123,16 @@ impl ProjectInput {
             self.recall_files(&remembered.names, &mut names)?;
         }
         if has_no_files
-            && (self.recording.files != found || names.files.len() > 1 && !remembered.names.files.is_empty())
+            && (self.recording.files != found
+                || self.needs_release
+                || names.files.len() > 1 && !remembered.names.files.is_empty())
         {
             flags.extend(self.recording.files.iter().map(|(name, _)| flag("-f", name)));
         }
         if self.recording.files != found && self.file_choice != FileChoice::Directory {
             self.inputs.notices.push("COMPOSE_FILE in .env is ignored; -f selects other files".to_owned());
         }
-        if !is_lenient {
+        if !is_lenient && !self.is_selected_by_release {
             self.check_found_files(&found, &given, &names, &remembered.names, has_no_files)?;
         }
 
@@ -288,7 +333,7 @@ impl ProjectInput {
 
         names.revision = old.revision + u64::from(is_changed && !old.files.is_empty());
         self.recording.inputs = Some(names);
-        self.inputs.hazards = dropped.iter().map(|(option, name)| self.hazard(option, name)).collect();
+        self.inputs.hazards = dropped.iter().map(|(option, name)| self.hazard(option, name, old)).collect();
         Ok(())
     }
 
@@ -333,7 +378,7 @@ impl ProjectInput {
         missing.filter(|it| !enabled_by(std::slice::from_ref(*it)).is_subset(&enabled_by(profiles))).cloned().collect()
     }
 
-    fn hazard(&self, option: &str, name: &str) -> Hazard {
+    fn hazard(&self, option: &str, name: &str, old: &InputNames) -> Hazard {
         let subject = format!("{}/{}/{name}", self.stored.namespace, self.stored.name);
         let effect = match option {
             "--profile" => format!("leave the services of the profile {name} on their current version"),
@@ -344,11 +389,18 @@ impl ProjectInput {
             _ => format!("deploy without the env file {name}, which the live release has"),
         };
 
+        let list = if option == "-f" { &old.files } else { &old.env_files };
         let fix = match option {
             "-f" if name == STREAM => "to keep its settings, generate the file as for that release".to_owned(),
             "--profile" => format!("to keep it, add {}", flag(option, name)),
             _ if !self.has_file(name) => format!("to keep it, apply from a checkout that has {name}"),
-            _ => format!("to keep it, pass {} too", flag(option, &self.shown_name(name))),
+            _ if !list.iter().any(|it| it == name) => {
+                format!("to keep it, pass {} instead", flag(option, &self.shown_name(name)))
+            }
+            _ => {
+                let flags: Vec<String> = list.iter().map(|it| flag(option, &self.shown_name(it))).collect();
+                format!("to keep it, omit {option}, or pass the list of the live release: {}", flags.join(" "))
+            }
         };
         Hazard::new(HazardKind::DropsInput, subject, effect).with_fix(fix)
     }

@@ -13,13 +13,12 @@ use copepod_api::{
 use copepod_compose::{ComposeMessage, ComposeObject, ComposeSteps, ConvertedProject, LIVE_KINDS, MetadataByImage};
 use serde_json::{Value, json};
 
-use super::{DeployIntent, apply_set, clues, salts};
+use super::{DeployIntent, apply_set, clues, salts, selection::select_project};
 use crate::{
     Decided, ProjectError, Undecided,
     checkout::ProjectCheckout,
     compose::{ConversionSettings, ProjectInput, recording::ProjectRecording, variables::report::VariableReport},
     facts::{ProjectFacts, together},
-    identity::{ProjectBasis, ProjectClues, identify},
     images::{ImageDigests, pushes},
     manifest::{ManifestPosition, ObjectManifest},
 };
@@ -64,12 +63,7 @@ impl ComposeConverter {
         // Releases are read before objects: if one comes in between, the server refuses what is made of both.
         for project in &checkout.compose {
             let mut project = project.clone();
-            let identity = identify(&ProjectClues { compose: Some(&project), ..clues }, facts)?;
-            converter.notices.extend(identity.as_ref().and_then(|identity| identity.notice()));
-            if let Some(ProjectBasis::Clone(name)) = identity.map(|identity| identity.basis) {
-                project.recording.name = name;
-                project.recording.is_clone = true;
-            }
+            converter.notices.extend(select_project(&mut project, &clues, facts)?);
 
             if project.has_name() {
                 facts.history(&intent.namespace, &project.label())?;

@@ -31,6 +31,8 @@ pub struct VariableJudgement {
     pub changes: BTreeMap<String, BTreeMap<String, VariableChange>>,
     /// The variables whose supplied value would be lost, each with its services.
     pub lost: BTreeMap<String, BTreeSet<String>>,
+    /// Those of the lost variables that would get the value of a tracked file.
+    pub fallbacks: BTreeSet<String>,
     /// The variables in image names whose value in the shell would be ignored.
     pub ignored_tags: BTreeSet<String>,
     /// The stored variables that reach no service.
@@ -72,10 +74,14 @@ pub fn judge(
             judgement.changes.insert(service.clone(), changes);
         }
 
+        let mut fallbacks = changed_references(&old, new);
+        fallbacks.retain(|name| tracked.fallbacks.contains(name) && !stored.values.contains_key(name));
+        judgement.fallbacks.extend(fallbacks.iter().cloned());
+
         let guarded = without_tracked_sources(old, stored, tracked);
         let mut lost = lost_references(&guarded, new, &supplied);
         lost.retain(|name| !tracked.references.contains(name));
-        for name in lost.into_iter().chain(lost_from_files(&guarded, new)) {
+        for name in lost.into_iter().chain(lost_from_files(&guarded, new)).chain(fallbacks) {
             judgement.lost.entry(name).or_default().insert(service.clone());
         }
     }
@@ -237,6 +243,14 @@ fn lost_references(old: &ServiceVariables, new: &ServiceVariables, supplied: &BT
         lost.extend(unset.filter(|name| falls_back || supplied.contains(name.as_str())).cloned());
     }
     lost
+}
+
+/// Returns the variables that a service refers to, and whose value was not empty and changes.
+fn changed_references(old: &ServiceVariables, new: &ServiceVariables) -> Vec<String> {
+    let before = references(old);
+    let mut changed = references(new);
+    changed.retain(|name, value| before.get(name).is_some_and(|old| !old.is_empty() && *old != *value));
+    changed.into_keys().map(str::to_owned).collect()
 }
 
 /// Returns the variables that an env file no longer supplies, unless the Compose file has dropped that env file.

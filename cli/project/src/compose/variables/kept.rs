@@ -4,10 +4,7 @@
 //! two releases may have read the same variable from different places. Lines are copied instead of values where
 //! possible, so that their references still follow a later `env set`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService, env_file_entries};
 
@@ -54,7 +51,7 @@ impl VariableMerge<'_> {
         source.environment.extend(shell.map(|(name, value)| (name.clone(), value.clone())));
 
         self.merge_same_files(&mut source);
-        if self.older.reference_files() != self.newer.reference_files() {
+        if self.older.recording.reference_files() != self.newer.recording.reference_files() {
             self.merge_flags(&mut source);
         }
 
@@ -112,7 +109,7 @@ impl VariableMerge<'_> {
     fn merge_flags(&self, source: &mut ProjectRecording) {
         let newer = self.newer.recording;
         let mut newer_text = String::new();
-        for path in self.newer.reference_files() {
+        for path in self.newer.recording.reference_files() {
             let text = newer.env_files.get(&path).map_or("", String::as_str);
             newer_text += &lines_where(text, |name| !newer.tracked.contains(&path) || self.older.has_local(name));
         }
@@ -120,7 +117,7 @@ impl VariableMerge<'_> {
         let mut older_text = String::new();
         let mut flags = Vec::new();
         let mut position = None;
-        for path in self.older.reference_files() {
+        for path in self.older.recording.reference_files() {
             if source.tracked.contains(&path) {
                 flags.push(path);
             } else {
@@ -171,14 +168,6 @@ impl VariableMerge<'_> {
 }
 
 impl ReleaseSource<'_> {
-    /// Returns the paths of the env files that fill `${NAME}`.
-    fn reference_files(&self) -> Vec<String> {
-        if self.recording.env_file_flags.is_empty() {
-            return vec![DOT_ENV.to_owned()];
-        }
-        self.recording.env_file_flags.iter().map(|flag| self.recording.key(Path::new(flag))).collect()
-    }
-
     /// Returns the recorded path of an env file, which may differ between checkouts.
     fn path_of(&self, file: &str) -> Option<&str> {
         self.recording.env_files.keys().map(String::as_str).find(|path| self.recording.file_key(path) == file)
@@ -191,7 +180,7 @@ impl ReleaseSource<'_> {
     /// Returns whether the shell or an untracked file has a value for `${NAME}`.
     fn has_local(&self, name: &str) -> bool {
         let is_in = |path: &String| !self.recording.tracked.contains(path) && self.has_line(path, name);
-        self.recording.environment.contains_key(name) || self.reference_files().iter().any(is_in)
+        self.recording.environment.contains_key(name) || self.recording.reference_files().iter().any(is_in)
     }
 
     /// Returns whether this release still reads a variable from an [`origin`].

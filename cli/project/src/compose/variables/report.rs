@@ -147,14 +147,21 @@ fn refuse_losses(judgement: &VariableJudgement, project: &StoredProject) -> Resu
     let lost: Vec<String> = judgement.lost.iter().map(|(name, of)| format!("{name} ({})", join(of, ", "))).collect();
     let message = format!("the running release has {}, which would be lost", lost.join(", "));
 
-    let removal = match project.recording {
-        Some(_) => format!("run {}", project.command("unset NAME")),
-        None => "apply once with an empty value (NAME=)".to_owned(),
-    };
-    Err(ProjectError::new(message).hint(format!(
-        "nothing was changed; supply production's values in the shell or the env file, or ask whoever has them to \
-         store them in the cluster. If you removed a variable on purpose, first {removal}"
-    )))
+    let mut hint = "nothing was changed; supply production's values in the shell or the env file, or ask whoever has \
+                    them to store them in the cluster"
+        .to_owned();
+    if !judgement.fallbacks.is_empty() {
+        let names = join(&judgement.fallbacks, ", ");
+        hint += &format!(". To switch {names} to the value in the tracked env file, export that value for one apply");
+    }
+    if judgement.lost.len() > judgement.fallbacks.len() {
+        let removal = match project.recording {
+            Some(_) => format!("run {}", project.command("unset NAME")),
+            None => "apply once with an empty value (NAME=)".to_owned(),
+        };
+        hint += &format!(". If you removed a variable on purpose, first {removal}");
+    }
+    Err(ProjectError::new(message).hint(hint))
 }
 
 fn join(names: &BTreeSet<String>, separator: &str) -> String {

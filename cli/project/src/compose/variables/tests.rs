@@ -478,6 +478,30 @@ fn a_reference_falls_back_only_if_a_tracked_file_had_filled_it() {
 }
 
 #[test]
+fn a_tracked_value_replaces_a_local_one_only_on_purpose() {
+    let git = ("git", ".env");
+    let [committed, edited] = [(".env", "KEY=changethis"), (".env", "KEY=edited")];
+    let flags = [("--env-file", ".env"), ("--env-file", "prod.env"), ("prod.env", "KEY=real")];
+
+    for local in [&[("shell", "KEY=real")][..], &flags[..]] {
+        for environment in ["[KEY]", "{KEY: '${KEY:?}'}"] {
+            let mut team = TeamProject::new();
+            let file = format!("web: {{image: web, environment: {environment}}}");
+            team.apply(&file, &[&[committed, git][..], local].concat()).unwrap();
+
+            let error = team.apply(&file, &[committed, git]).unwrap_err();
+            assert!(error.contains("has KEY (web), which") && error.contains("export that value"), "{error}");
+
+            team.apply(&file, &[committed, git, ("shell", "KEY=changethis")]).unwrap();
+            for (dot_env, expected) in [(edited, "KEY=edited"), (committed, "KEY=changethis")] {
+                team.apply(&file, &[dot_env, git]).unwrap();
+                assert_eq!(team.secret_of("web"), expected);
+            }
+        }
+    }
+}
+
+#[test]
 fn a_tracked_file_does_not_excuse_the_loss_of_other_values() {
     let mut team = TeamProject::new();
     let file = "web: {image: web, env_file: [app.env, local.env], environment: {URL: '${HOST:-dev}'}}";

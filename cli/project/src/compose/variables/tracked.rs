@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use copepod_compose::{VariablesByService, env_file_entries};
+use copepod_compose::{VariablesByService, env_file_entries, read_env_file};
 
 use super::stored::DOT_ENV;
 use crate::compose::recording::ProjectRecording;
@@ -16,6 +16,8 @@ pub struct TrackedSources {
     pub files: BTreeSet<String>,
     /// The names whose `${NAME}` such a file has filled in the live release.
     pub references: BTreeSet<String>,
+    /// The names that such a file fills now, although the shell or an untracked file did in the live release.
+    pub fallbacks: BTreeSet<String>,
 }
 
 impl TrackedSources {
@@ -45,6 +47,40 @@ impl TrackedSources {
         }
 
         sources.references.retain(|name| !local_names.contains(name));
+        sources.fallbacks = read.used.iter().filter(|name| sources.falls_back(name, read, released)).cloned().collect();
         sources
+    }
+
+    fn falls_back(&self, name: &str, read: &ProjectRecording, released: &ProjectRecording) -> bool {
+        if read.environment.contains_key(name) || !read.file_value(name).is_some_and(|it| read.tracked.contains(&it.0))
+        {
+            return false;
+        }
+
+        let is_tracked = |path: &str| released.tracked.contains(path) || self.files.contains(&released.file_key(path));
+        match (released.environment.get(name), released.file_value(name)) {
+            // A shell that repeats the tracked value overrides nothing.
+            (shell, Some((path, value))) if is_tracked(&path) => shell.is_some_and(|shell| *shell != value),
+            (shell, of_file) => shell.is_some() || of_file.is_some(),
+        }
+    }
+}
+
+impl ProjectRecording {
+    /// Returns the paths of the env files that fill `${NAME}`.
+    pub(super) fn reference_files(&self) -> Vec<String> {
+        if self.env_file_flags.is_empty() {
+            return vec![DOT_ENV.to_owned()];
+        }
+        self.env_file_flags.iter().map(|flag| self.key(Path::new(flag))).collect()
+    }
+
+    /// Returns the path of the env file that fills `${NAME}` if the shell does not, and its value.
+    fn file_value(&self, name: &str) -> Option<(String, String)> {
+        self.reference_files().into_iter().rev().find_map(|path| {
+            let shell = |name: &str| self.environment.get(name).cloned();
+            let (mut values, _) = read_env_file(&path, self.env_files.get(&path)?, &shell).ok()?;
+            Some((path, values.remove(name)?))
+        })
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct SimulatedClient<'a> {
 pub(super) struct SimulatedDisk {
     pub files: Vec<PathBuf>,
     pub repositories: Vec<SimulatedRepository>,
+    /// The texts of files that a squash merge has brought into every history.
+    pub merged: Vec<String>,
 }
 
 /// A checkout of a Git repository with one commit, which its clones share.
@@ -83,6 +85,7 @@ impl SimulatedClient<'_> {
         fill(&mut facts.missing_ancestors, |(directory, commit)| {
             !commit.is_empty() && disk.repository(directory).is_some_and(|it| it.commit != *commit)
         });
+        fill(&mut facts.merged_files, |(_, text, _)| disk.merged.contains(text));
         fill(&mut facts.compose_projects, |top| disk.repository(top).map(|it| it.compose_projects.clone()));
     }
 

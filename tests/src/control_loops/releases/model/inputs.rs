@@ -14,7 +14,7 @@ use copepod_project::{
     plan::{DeployIntent, DeployPlan, plan},
 };
 
-use super::{kept_variables::Shop, server};
+use super::{client::SimulatedRepository, kept_variables::Shop, server};
 
 const MAIN: (&str, &str) = ("compose.yaml", "services: {web: {image: web, environment: [MODE]}}");
 const PROD: (&str, &str) = ("prod.yaml", "services: {web: {command: prod}, cache: {image: cache}}");
@@ -22,7 +22,8 @@ const OVERRIDE: (&str, &str) = ("compose.override.yaml", "services: {debug: {ima
 const JOBS: (&str, &str) = ("compose.yaml", "services: {web: {image: web}, worker: {image: web, profiles: [jobs]}}");
 
 impl Shop {
-    /// Plans a command line in a new clone with these files. `COMPOSE_FILE=A:B` stands for a line in its `.env`.
+    /// Plans a command line in a new clone with these files. `COMPOSE_FILE=A:B` stands for a line in its `.env`, and
+    /// `-C DIRECTORY` for a checkout that gives the project its name.
     fn plan(&self, line: &str, files: &[(&str, &str)]) -> Result<DeployPlan, String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let values = |flag: &str| -> Vec<String> {
@@ -32,19 +33,25 @@ impl Shop {
 
         let (names, choice) = match line.strip_prefix("COMPOSE_FILE=") {
             Some(list) => (list.split(':').map(str::to_owned).collect(), FileChoice::DotEnv { is_tracked: false }),
-            None if words.contains(&"-f") => (values("-f"), FileChoice::Specified),
+            None if words.contains(&"-f") && values("-f") != ["."] => (values("-f"), FileChoice::Specified),
+            None if text_of(MAIN.0).is_none() => {
+                (files.iter().map(|(name, _)| (*name).to_owned()).collect(), FileChoice::Directory)
+            }
             None => (vec![MAIN.0.to_owned(), OVERRIDE.0.to_owned()], FileChoice::Directory),
         };
         let read: Vec<(String, String)> = names.iter().filter_map(|it| Some((it.clone(), text_of(it)?))).collect();
 
-        let directory = format!("/clones/{}", self.cluster.view.revision().0);
+        let (name, directory) = match values("-C").pop() {
+            Some(directory) => ("", directory),
+            None => ("shop", format!("/clones/{}", self.cluster.view.revision().0)),
+        };
         let inputs = InputNames {
             files: read.iter().map(|(name, _)| name.clone()).collect(),
             env_files: values("--env-file"),
             ..InputNames::default()
         };
         let command = ProjectRecording {
-            name: "shop".into(),
+            name: name.into(),
             directory: directory.clone(),
             files: read,
             profiles: values("--profile"),
@@ -62,6 +69,7 @@ impl Shop {
 
         let mut project = ProjectInput::of_files(command, Rc::new(machine), ComposeOrigin::File);
         project.file_choice = choice;
+        project.needs_release = !words.contains(&"-f") && text_of(MAIN.0).is_none();
         let paths = SourcePaths { paths: vec![SourcePath::Directory("shop".into())], ..SourcePaths::default() };
         let checkout = ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) };
 
@@ -75,6 +83,12 @@ impl Shop {
         let plan = self.plan(line, files).unwrap();
         self.send(server::received(&plan));
         plan.hazards.iter().map(|hazard| hazard.id.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn add_checkout(&mut self, top: &str, commit: &str) {
+        let repository =
+            SimulatedRepository { top: top.into(), commit: commit.repeat(40), compose_projects: Vec::new() };
+        self.disk.repositories.push(repository);
     }
 
     fn refusal(&self, line: &str, files: &[(&str, &str)]) -> String {
@@ -218,4 +232,69 @@ fn only_a_new_warning_is_not_marked_as_repeated() {
     shop.deploy("", &[("compose.yaml", web)]);
     assert_eq!(new_warnings(&shop, &format!("# moved\n{web}")), 0);
     assert_eq!(new_warnings(&shop, &format!("{web}  db: {{image: db, environment: {{MASK: 022}}}}")), 2);
+}
+
+#[test]
+fn a_directory_without_a_main_file_continues_only_its_own_release() {
+    let production = ("production.yml", "services: {web: {image: web}}");
+    let files =
+        [("local.yml", "services: {web: {image: web}, debug: {image: debug}}"), production, ("test.yml", PROD.1)];
+    let mut shop = Shop::new();
+    for (top, commit) in [("/ada/shop", "a"), ("/bobs", "a"), ("/stranger", "b")] {
+        shop.add_checkout(top, commit);
+        shop.disk.files.push(format!("{top}/production.yml").into());
+    }
+
+    assert!(shop.refusal("-C /ada/shop", &files).contains("has no release of"));
+    shop.deploy("-C /ada/shop -f production.yml", &files);
+
+    for line in ["-C /ada/shop", "-C /ada/shop -f .", "-C /bobs", "-C /bobs -f ."] {
+        let plan = shop.plan(line, &files).unwrap();
+        assert!(plan.notices.last().unwrap().ends_with(": -f production.yml"), "{line}: {:?}", plan.notices);
+        assert_eq!(plan.request.release.unwrap().project, "shop", "{line}");
+        assert_eq!((shop.deploy(line, &files), shop.services()), (String::new(), "web".to_owned()), "{line}");
+    }
+
+    let unrelated = [("production.yml", "services: {blog: {image: blog}}")];
+    for (line, files) in
+        [("-C /stranger", &files[..]), ("-C /ada/shop", &files[..1]), ("-C /other/shop", &unrelated[..])]
+    {
+        assert!(shop.refusal(line, files).contains("has no release of"), "{line}");
+    }
+
+    let hazards = shop.plan("-C /ada/shop -f local.yml", &files).unwrap().hazards;
+    let fix = "to keep it, omit -f, or pass the list of the live release: -f production.yml";
+    assert_eq!(hazards[0].fix.as_deref(), Some(fix));
+}
+
+#[test]
+fn deleting_a_service_is_a_hazard_only_in_a_checkout_that_is_behind() {
+    let newer = ("compose.yaml", "services: {web: {image: web}, worker: {image: web}}");
+    for (line, file, is_merged, expected) in [
+        ("-C /behind/shop", MAIN, false, "downtime:default/worker"),
+        ("-C /behind/shop --prune", MAIN, false, "downtime:default/worker"),
+        ("-C /behind/shop", MAIN, true, ""),
+        ("-C /behind/shop", JOBS, false, ""),
+        ("-C /current/shop", MAIN, false, ""),
+        ("-C /without-git/shop", MAIN, false, ""),
+    ] {
+        let mut shop = Shop::new();
+        shop.add_checkout("/current/shop", "a");
+        shop.add_checkout("/behind/shop", "b");
+        shop.disk.merged.extend(is_merged.then(|| newer.1.to_owned()));
+
+        shop.deploy("-C /current/shop", &[newer]);
+        assert_eq!(shop.deploy(line, &[file]), expected, "{line} {is_merged}");
+    }
+}
+
+#[test]
+fn a_plan_knows_the_other_project_that_has_a_name() {
+    let mut shop = Shop::new();
+    shop.deploy("", &[MAIN]);
+    for (line, expected) in [("-C /workspace", Some("shop")), ("", None)] {
+        let manifests = shop.plan(line, &[MAIN]).unwrap().manifests;
+        let web = manifests.iter().find(|it| it.kind.name == "Deployment").unwrap();
+        assert_eq!(web.other_project.as_deref(), expected);
+    }
 }

@@ -28,7 +28,7 @@ use crate::control_loops::{
 pub(super) struct Shop {
     pub cluster: Cluster,
     node: SimulatedNode,
-    disk: SimulatedDisk,
+    pub disk: SimulatedDisk,
 }
 
 impl Shop {

@@ -29,7 +29,8 @@ pub(super) fn disk() -> SimulatedDisk {
         compose_projects: Vec::from_iter(compose_project),
     };
 
-    let mut disk = SimulatedDisk { files: Vec::new(), repositories: vec![repository(STRANGER, "stranger", None)] };
+    let mut disk =
+        SimulatedDisk { repositories: vec![repository(STRANGER, "stranger", None)], ..SimulatedDisk::default() };
     for application in &APPLICATIONS {
         for top in [application.top].into_iter().chain(application.clone) {
             let file = if application.is_compose() { "compose.yaml" } else { "app.yaml" };
