@@ -6,7 +6,7 @@ use copepod_api::{
     persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION},
     resource::{
         BACKUP_SCHEDULES, CRON_JOBS, DEPLOYMENTS, HORIZONTAL_POD_AUTOSCALERS, NODES, PERSISTENT_VOLUME_CLAIMS,
-        SERVICE_CIDRS, STORAGE_CLASSES,
+        PERSISTENT_VOLUMES, SERVICE_CIDRS, STORAGE_CLASSES,
     },
     stops::STOPPED,
     volume_operations::VOLUME_OPERATIONS,
@@ -190,4 +190,33 @@ fn the_claim_of_several_replicas_is_declared_shared_once() {
     let mut scaled = Conversion::default();
     scaled.edit(view.object(&workload).unwrap(), |value| value["spec"] = deployment(2)["spec"].clone());
     assert!(!is_shared(&converted(&view.apply(&scaled.txn, NOW).unwrap().0)));
+}
+
+#[test]
+fn a_hand_made_volume_of_several_replicas_is_declared_shared_too() {
+    let claim = Key::new(PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+    let volume = Key::new(PERSISTENT_VOLUMES, "", "pv");
+    let workload = Key::new(DEPLOYMENTS, "shop", "web");
+    let pod = json!({
+        "containers": [{"name": "c", "volumeMounts": [{"name": "d", "mountPath": "/data"}]}],
+        "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}],
+    });
+
+    for (source, mode, replicas, expected) in [
+        ("hostPath", "ReadWriteOnce", 2, true),
+        ("local", "ReadWriteOnce", 2, true),
+        ("hostPath", "ReadWriteOnce", 1, false),
+        ("hostPath", "ReadWriteMany", 2, false),
+        ("hostPath", "ReadOnlyMany", 2, false),
+        ("nfs", "ReadWriteOnce", 2, false),
+    ] {
+        let holder = json!({"namespace": "shop", "name": "data", "uid": "data"});
+        let objects = [
+            (&claim, json!({"spec": {"volumeName": "pv", "accessModes": [mode]}, "status": {"phase": "Bound"}})),
+            (&volume, json!({"spec": {source: {"path": "/srv", "server": "nas"}, "claimRef": holder}})),
+            (&workload, json!({"spec": {"replicas": replicas, "template": {"spec": pod}}})),
+        ];
+        let view = converted(&state(5, &objects));
+        assert_eq!(annotations(&view, &claim)[SHARED_ANNOTATION] == "true", expected, "{source} {mode} {replicas}");
+    }
 }

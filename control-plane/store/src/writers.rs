@@ -2,7 +2,7 @@
 //!
 //! `ReadWriteOnce` lets all pods of a node write to a volume, and all pods of a local volume are on one node. So the
 //! access mode does not protect a database from a second replica, or from its replacement in a rollout. The same is
-//! true of any other `ReadWriteOnce` volume, such as a CSI disk.
+//! true of any other `ReadWriteOnce` volume, such as a CSI disk. A `hostPath` or `local` PV counts as a local volume.
 //!
 //! Controllers mark their pods, and the node holds a marked pod while another one writes (`pod-workers/src/writers.rs`).
 //! A rollout would wait for such a pod for ever, so it stops the old pods first. Admission, the review of hazards and
@@ -14,7 +14,7 @@ use copepod_api::{
     config_copies::label,
     json::{at, find_number, set_field, text_at},
     k8s_openapi::api::{
-        core::v1::{PersistentVolumeClaim, Pod},
+        core::v1::{PersistentVolumeClaim, PersistentVolumeSpec, Pod},
         storage::v1::StorageClass,
     },
     persistent_volumes::{self, LOCAL_PROVISIONER, WRITER_ANNOTATION, WrittenVolume},
@@ -60,18 +60,18 @@ pub fn single_writer_claims<'a>(view: &View, namespace: &str, workload: &'a Valu
     }
 
     let mut claims = written_claims(pod_template(workload));
-    claims.retain(|claim| is_local(view, namespace, claim) || is_of_one_node(view, namespace, claim));
+    claims.retain(|claim| is_on_node(view, namespace, claim) || is_of_one_node(view, namespace, claim));
     claims.retain(|claim| !is_shared(view, namespace, claim));
     claims
 }
 
-/// Returns the PVCs with which a second pod of a workload does not start: the local ones among its
-/// `single_writer_claims`, and those that are `ReadWriteOncePod`.
+/// Returns the PVCs with which a second pod of a workload does not start: those of its `single_writer_claims`
+/// that are stored on a node, and those that are `ReadWriteOncePod`.
 pub fn exclusive_claims<'a>(view: &View, namespace: &str, workload: &'a Value) -> Vec<&'a str> {
     let mut claims = written_claims(pod_template(workload));
     claims.retain(|claim| {
         is_single_pod(view, namespace, claim)
-            || is_local(view, namespace, claim) && !is_shared(view, namespace, claim) && !starts_first(workload)
+            || is_on_node(view, namespace, claim) && !is_shared(view, namespace, claim) && !starts_first(workload)
     });
     claims
 }
@@ -158,6 +158,22 @@ pub fn is_shared(view: &View, namespace: &str, claim: &str) -> bool {
 /// Returns whether a PVC is `ReadWriteOncePod`.
 pub fn is_single_pod(view: &View, namespace: &str, claim: &str) -> bool {
     view.get::<PersistentVolumeClaim>(namespace, claim).is_some_and(|claim| persistent_volumes::is_single_pod(&claim))
+}
+
+/// Returns whether a PVC is stored on a node, or will be.
+fn is_on_node(view: &View, namespace: &str, name: &str) -> bool {
+    match (view.get::<PersistentVolumeClaim>(namespace, name), view.bound_volume(namespace, name)) {
+        (Some(claim), Some(volume)) => volume.spec.as_ref().is_some_and(|spec| is_node_storage(&claim, spec)),
+        _ => is_local(view, namespace, name),
+    }
+}
+
+/// Returns whether a PVC writes to a node's own storage. The node must decide the same (`pod-workers/src/writers.rs`),
+/// or a rollout would wait for a pod that is held.
+fn is_node_storage(claim: &PersistentVolumeClaim, volume: &PersistentVolumeSpec) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    let is_hand_made = volume.host_path.is_some() || volume.local.is_some();
+    persistent_volumes::local(volume).is_some() || is_hand_made && modes.any(|mode| mode != "ReadOnlyMany")
 }
 
 fn is_of_one_node(view: &View, namespace: &str, claim: &str) -> bool {

@@ -7,7 +7,7 @@
 //!
 //! A pod waits for another one in three cases:
 //!
-//! - Both belong to one workload and write to a local PVC that is not shared (`store/src/writers.rs`).
+//! - Both belong to one workload and write to an unshared PVC that is stored on the node (`store/src/writers.rs`).
 //! - Both use a `ReadWriteOncePod` PVC.
 //! - It replaces a deleted pod that writes to the same volume of any kind. The control plane holds such a replacement
 //!   back too (`controllers/src/workloads/compose.rs`), but only while the old object exists.
@@ -28,7 +28,7 @@ use copepod_base::lock;
 use copepod_host::{pod_ref, workload_of};
 use copepod_pods::spec;
 use copepod_volumes::{VolumeError, VolumeFailure};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeSpec, Pod};
 use serde_json::json;
 
 use crate::checkpoints::PodCheckpoints;
@@ -129,19 +129,30 @@ fn has_lasting_volume(pod: &Pod) -> bool {
     volumes.any(|it| it.persistent_volume_claim.is_some() || it.host_path.is_some() || it.nfs.is_some())
 }
 
-/// A PVC that is not bound yet may become local, and two pods must not both be admitted before that.
 fn sharing(view: &NodeView, namespace: &str, name: &str) -> ClaimSharing {
     let claim = view.get::<PersistentVolumeClaim>(namespace, name);
     let volume = view.bound_volume(namespace, name);
-    let may_be_local = volume.is_none_or(|volume| volume.spec.as_ref().and_then(persistent_volumes::local).is_some());
+    sharing_of(claim.as_deref(), volume.as_deref().and_then(|volume| volume.spec.as_ref()))
+}
 
-    if claim.as_deref().is_some_and(persistent_volumes::is_single_pod) {
+/// A PVC that is not bound yet may become local, and two pods must not both be admitted before that.
+fn sharing_of(claim: Option<&PersistentVolumeClaim>, volume: Option<&PersistentVolumeSpec>) -> ClaimSharing {
+    let may_be_local = claim.zip(volume).is_none_or(|(claim, volume)| is_node_storage(claim, volume));
+
+    if claim.is_some_and(persistent_volumes::is_single_pod) {
         ClaimSharing::OnePod
-    } else if may_be_local && !claim.as_deref().is_some_and(persistent_volumes::is_shared) {
+    } else if may_be_local && !claim.is_some_and(persistent_volumes::is_shared) {
         ClaimSharing::OnePerWorkload
     } else {
         ClaimSharing::Any
     }
+}
+
+/// Returns whether a PVC writes to a node's own storage. The controllers must decide the same (`store/src/writers.rs`).
+fn is_node_storage(claim: &PersistentVolumeClaim, volume: &PersistentVolumeSpec) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    let is_hand_made = volume.host_path.is_some() || volume.local.is_some();
+    persistent_volumes::local(volume).is_some() || is_hand_made && modes.any(|mode| mode != "ReadOnlyMany")
 }
 
 /// Returns why `own` has to wait for `other`, if it has to.
@@ -342,6 +353,28 @@ mod tests {
             ("db-1-b 2 compose", "db-1-a 1 admitted deleted compose elsewhere", "starts"),
         ] {
             assert_eq!(outcome(own, other, ClaimSharing::Any), expected, "{own} beside {other}");
+        }
+    }
+
+    #[test]
+    fn a_hand_made_volume_on_the_node_has_one_writer() {
+        for (source, mode, expected) in [
+            ("hostPath", "ReadWriteOnce", "is held"),
+            ("local", "ReadWriteOnce", "is held"),
+            ("hostPath", "ReadWriteMany", "starts"),
+            ("hostPath", "ReadOnlyMany", "starts"),
+            ("nfs", "ReadWriteOnce", "starts"),
+        ] {
+            let claim: PersistentVolumeClaim =
+                serde_json::from_value(json!({"metadata": {}, "spec": {"accessModes": [mode]}})).unwrap();
+            let volume: PersistentVolumeSpec =
+                serde_json::from_value(json!({source: {"path": "/srv", "server": "nas"}})).unwrap();
+            let sharing = sharing_of(Some(&claim), Some(&volume));
+            assert_eq!(outcome("db-1-b 2", "db-1-a 1 admitted", sharing), expected, "{source} {mode}");
+
+            // The Deployment was deleted and created again while its pod was stopping.
+            let is_free = outcome("db-2-b 2", "db-1-a 1 admitted terminating", sharing) == "starts";
+            assert_eq!(is_free, expected == "starts", "{source} {mode}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use copepod_api::{
     config_copies::ROLL_ON_CHANGE,
     k8s_openapi::api::{
-        core::v1::{Node, ResourceQuota},
+        core::v1::{Node, PersistentVolume, ResourceQuota},
         storage::v1::StorageClass,
     },
     persistent_volumes::{LOCAL_PROVISIONER, SHARED_ANNOTATION, WRITER_ANNOTATION},
@@ -582,5 +582,61 @@ fn a_pod_does_not_stop_for_a_replacement_that_cannot_start() {
         check::<Deployment>(field, &value, expected);
         check::<StatefulSet>(field, &value, expected);
         check::<DaemonSet>(field, &value, expected);
+    }
+}
+
+#[test]
+fn a_hand_made_volume_stops_first_and_a_daemon_set_only_on_one_node_at_a_time() {
+    /// Returns the most pods that existed, and the fewest that served, during a rollout with a surge.
+    fn rollout<T: TypedResource>(source: &str, mode: &str, n_nodes: usize) -> (usize, usize) {
+        let requirement = |n| copepod_api::pod::node_affinity::node_name_requirement(&format!("n{n}"));
+        let terms = Vec::from_iter((1..=n_nodes).map(|n| json!({"matchFields": [requirement(n)]})));
+        let volume = json!({
+            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv"},
+            "spec": {
+                "storageClassName": "manual", "accessModes": [mode], "capacity": {"storage": "1Gi"},
+                source: {"path": "/srv"}, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}},
+            },
+        });
+        let spec =
+            json!({"storageClassName": "manual", "accessModes": [mode], "resources": {"requests": {"storage": "1Gi"}}});
+
+        let mut workload = database("db:1");
+        workload["apiVersion"] = json!("apps/v1");
+        workload["kind"] = json!(T::KIND);
+        workload["metadata"] = json!({"name": "db"});
+        let strategy = if T::KIND == "DaemonSet" { "updateStrategy" } else { "strategy" };
+        workload["spec"][strategy] = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
+
+        let mut cluster = Cluster::new(n_nodes);
+        cluster.create::<PersistentVolume>("", volume);
+        cluster.submit(&[
+            apply::<ConfigMap>("settings", json!({})),
+            apply::<PersistentVolumeClaim>("data", json!({"spec": spec})),
+        ]);
+        cluster.create::<T>("default", workload);
+        cluster.wait(10);
+        let old = cluster.ready_pods();
+
+        let mut fewest = old.len();
+        cluster.patch::<T>("db", json!({"spec": {"template": {"metadata": {"annotations": {"edited": "yes"}}}}}));
+        for _ in 0..6 {
+            cluster.advance_clock(10);
+            cluster.settle_with(&mut |cluster: &mut Cluster| {
+                let pods = cluster.view.objects(&PODS, None);
+                fewest = fewest.min(pods.filter(|pod| pod.facts().is_ready && !pod.meta.is_terminating()).count());
+                cluster.play_nodes()
+            });
+        }
+
+        let new = cluster.ready_pods();
+        assert!(new.len() == n_nodes && new.iter().all(|uid| !old.contains(uid)), "{} {source} {mode}", T::KIND);
+        (cluster.most_pods, fewest)
+    }
+
+    for source in ["hostPath", "local"] {
+        assert_eq!(rollout::<Deployment>(source, "ReadWriteOnce", 1), (1, 0), "{source}");
+        assert_eq!(rollout::<Deployment>(source, "ReadWriteMany", 1), (2, 1), "{source}");
+        assert_eq!(rollout::<DaemonSet>(source, "ReadWriteOnce", 3), (3, 2), "{source}");
     }
 }

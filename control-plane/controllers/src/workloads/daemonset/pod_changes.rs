@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Object, Timestamp};
-use copepod_store::writers::stop_first_claims;
+use copepod_api::{Key, Object, Timestamp, persistent_volumes::is_reachable, resource::NODES};
+use copepod_store::writers::{is_single_pod, stop_first_claims};
 
 use super::{
     DaemonSetContext,
@@ -76,11 +76,6 @@ struct Limits {
 
 impl Limits {
     fn of(work: &DaemonSetContext<'_>, posts: &DaemonNodes<'_>) -> Limits {
-        // Only one of these pods can run, so no pod waits for another one to become available.
-        if !stop_first_claims(work.view, work.set.object()).is_empty() {
-            return Limits { surge: 0, unavailable: usize::MAX };
-        }
-
         let wanted = i32::try_from(posts.wanted().count()).unwrap_or(i32::MAX);
         let strategy = work.spec.update_strategy.as_ref().filter(|_| work.is_rolling());
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
@@ -89,9 +84,26 @@ impl Limits {
         };
         let surge = share(rolling.and_then(|rolling| rolling.max_surge.as_ref())).unwrap_or(0);
         let unavailable = share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref())).unwrap_or(1);
+
+        // A second writer would be held, and the rollout must not wait for pods that their volume keeps from running.
+        let claims = stop_first_claims(work.view, work.set.object());
+        if !claims.is_empty() {
+            let excluded = posts.wanted().filter(|post| claims.iter().any(|claim| may_exclude(work, claim, post.node)));
+            return Limits { surge: 0, unavailable: unavailable.max(1).saturating_add(excluded.count()) };
+        }
+
         // If both were zero, nothing would ever move.
         Limits { surge, unavailable: if surge == 0 { unavailable.max(1) } else { unavailable } }
     }
+}
+
+/// Returns whether a PVC may keep the pod of a node from running. A `hostPath` PV can be on all nodes.
+fn may_exclude(work: &DaemonSetContext<'_>, claim: &str, node: &str) -> bool {
+    let (view, namespace) = (work.view, work.set.object().key.namespace());
+    let Some(volume) = view.bound_volume(namespace, claim) else { return true };
+    let (Some(spec), Some(object)) = (&volume.spec, view.object(&Key::new(NODES, "", node))) else { return true };
+
+    is_single_pod(view, namespace, claim) || !is_reachable(spec, node, |label| object.meta.labels.get(label))
 }
 
 fn adjust_node<'a>(
