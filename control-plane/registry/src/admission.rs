@@ -13,6 +13,7 @@ mod compose_pods;
 mod confinement;
 mod default_class;
 mod default_toleration_seconds;
+mod deleted_claims;
 mod disabled_fields;
 mod gateway_settings;
 mod generated_objects;
@@ -107,6 +108,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     pod_resize,
     autoscaler_limits,
     second_writers,
+    deleted_claims,
     generated_objects,
     cluster_level,
     acme_setting,

@@ -11,6 +11,7 @@ mod apply;
 pub mod cluster_store;
 mod collection;
 mod collections;
+pub mod deleted_claims;
 mod dependents;
 pub mod event_log;
 mod folded;

@@ -3,17 +3,16 @@
 //! kubectl and Helm delete without a review, so the next apply is the first chance to notice. A deletion that the user
 //! has accepted is no reason to refuse.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::ops::Range;
 
 use copepod_api::{
     Key, Object, Request,
     hazards::{Hazard, HazardKind},
     json::{at, list_at, text_at},
-    resource::{NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
     volume_copies::DeletedClaim,
-    volume_state::ClaimMarks,
 };
-use copepod_store::View;
+use copepod_store::deleted_claims::{begins_empty, last_deletions};
 
 use super::WriteReview;
 
@@ -48,19 +47,9 @@ fn source_of_claims<'a>(review: &WriteReview<'a>, request: &Request) -> Option<&
     let is_source = if key.resource == STATEFUL_SETS {
         old.is_none_or(|old| ordinals(old).is_empty()) && !ordinals(new).is_empty()
     } else {
-        old.is_none() && begins_empty(new)
+        old.is_none() && begins_empty(new.value())
     };
     is_source.then_some(new)
-}
-
-fn begins_empty(claim: &Object) -> bool {
-    let marks = ClaimMarks::of(claim);
-    let spec = at(claim.value(), "spec");
-
-    marks.adopts.is_none()
-        && marks.restore.is_none()
-        && text_at(spec, "volumeName").is_empty()
-        && ["dataSource", "dataSourceRef"].iter().all(|field| at(spec, field).is_null())
 }
 
 fn ordinals(set: &Object) -> Range<i64> {
@@ -76,21 +65,6 @@ fn has_template_for(set: &Object, claim: &Key) -> bool {
     set.key.namespace() == claim.namespace()
         && ordinal.parse().is_ok_and(|ordinal: i64| ordinals(set).contains(&ordinal))
         && templates.any(|template| format!("{}-{}", text_at(template, "metadata.name"), set.key.name()) == stem)
-}
-
-/// Returns the latest recorded deletion of each PVC, with the name of its node.
-fn last_deletions(view: &View) -> BTreeMap<Key, (&str, DeletedClaim)> {
-    let mut records = Vec::new();
-    for node in view.objects(&NODES, None) {
-        records.extend(DeletedClaim::all_on(node).map(|record| (node.key.name(), record)));
-    }
-
-    records.sort_by_key(|(_, record)| record.deleted_at);
-    let mut latest = BTreeMap::new();
-    for (node, record) in records {
-        latest.insert(record.key(), (node, record));
-    }
-    latest
 }
 
 fn hazard(review: &WriteReview, node: &str, record: &DeletedClaim) -> Hazard {
@@ -115,7 +89,7 @@ fn hazard(review: &WriteReview, node: &str, record: &DeletedClaim) -> Hazard {
 #[cfg(test)]
 mod tests {
     use copepod_api::{
-        DeleteOptions, Patch, RequestAction, TypedResource,
+        DeleteOptions, Patch, RequestAction, Timestamp, TypedResource,
         k8s_openapi::api::{
             apps::v1::StatefulSet,
             core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim},
@@ -123,10 +97,15 @@ mod tests {
         resource::PERSISTENT_VOLUMES,
         volume_state::{ClaimEdit, VolumeEdit},
     };
+    use copepod_registry::{TxnEnv, transact};
+    use copepod_store::View;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::hazards::deletes_data::tests::{after, delete, ids, request, shop};
+    use crate::{
+        hazards::deletes_data::tests::{after, delete, ids, request, shop},
+        tests::roll,
+    };
 
     const NONE: [&str; 0] = [];
 
@@ -199,5 +178,25 @@ mod tests {
             |view: &View| ids(view, &[delete::<Node>(node)]).contains(&format!("strands-data:node/{node}"));
 
         assert!(is_refused(&deleted) && !is_refused(&view));
+    }
+
+    #[test]
+    fn a_kubernetes_client_is_warned_about_a_pvc_that_begins_empty() {
+        let warns = |deletion: Request, edit: ClaimEdit, manager: &str| {
+            let view = after(&stopped_shop(), &[deletion]);
+            let mut creation = new_claim(edit);
+            creation.options.field_manager = manager.to_owned();
+
+            let mut seed = view.revision().0 + 100;
+            let env = &mut TxnEnv { now: Timestamp::UNIX_EPOCH, dice: &mut || roll(&mut seed) };
+            let done = transact(&view, &[creation], env).unwrap();
+            done.replies[0].warnings.iter().any(|it| it.contains("copepod volume adopt"))
+        };
+        let deletion = || delete::<PersistentVolumeClaim>("shop/data-db-1");
+
+        assert!(warns(deletion(), ClaimEdit::new(), "helm"));
+        assert!(!warns(deletion(), ClaimEdit::new(), "copepod"));
+        assert!(!warns(deletion(), ClaimEdit::new().adopts(Some("pv")), "helm"));
+        assert!(!warns(reviewed_deletion::<PersistentVolumeClaim>("shop/data-db-1"), ClaimEdit::new(), "helm"));
     }
 }
