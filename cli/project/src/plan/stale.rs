@@ -1,7 +1,8 @@
 //! Guards the services that a checkout is missing only because it is behind the live release.
 //!
-//! A checkout without the commit of the live release may never have had them. A squash merge or a rebase also loses that
-//! commit, but brings its Compose files into the history, so a service that is missing after that was removed on purpose.
+//! A checkout without the commit of the live release may never have had them. A squash merge or a rebase also loses
+//! that commit, but brings its Compose files into the history, so a service that is missing after that was removed on
+//! purpose.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +51,7 @@ pub(super) fn deletion_hazards(
     Ok(deleted.iter().map(hazard).collect())
 }
 
-/// Returns whether the checkout is certainly missing the commit of the live release, and has not merged its files either.
+/// Returns whether the checkout is certainly missing the live release's commit, and has not merged its files.
 fn is_stale(project: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
     let (Some(directory), Some(history), Some(live)) =
         (project.directory(), &project.stored.history, project.stored.live())
