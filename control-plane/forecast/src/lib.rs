@@ -6,6 +6,7 @@
 mod checks;
 mod claim_sets;
 mod companions;
+mod directories;
 mod downtime;
 mod drains;
 mod fork;
@@ -41,6 +42,7 @@ use self::{
 
 pub use checks::{KnownServer, OutageChecker, memory::RehearsedMemory};
 pub use companions::{CompanionClaim, companions, groups_among, mounted_with};
+pub use directories::{StrandedDirectory, directory_restore_steps};
 pub use losses::{LossRehearsal, affects_placement, changes_placement, may_worsen_losses, worsened_losses};
 pub use moves::{VolumeGroup, fits_but_for_cordon, local_place};
 pub use owners::{nodes_of_workload, workload_of};

@@ -9,12 +9,12 @@ use copepod_api::{
     json::text_at,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
     persistent_volumes::claim_of_volume,
-    resource::BACKUP_SCHEDULES,
+    resource::{BACKUP_SCHEDULES, NODES, PERSISTENT_VOLUMES},
     standby::{PlannedPromotion, PromotionRequest, PromotionSource, StandbyStatus},
     volume_copies::{CopyOrder, CopyQuery, CopyRole, CopyVerdict, NodeRoll, StoredCopy, VolumeRecord, judge},
     volume_state::VolumeActivity,
 };
-use copepod_forecast::{VolumeGroup, local_place};
+use copepod_forecast::{StrandedDirectory, VolumeGroup, local_place};
 use copepod_store::View;
 
 use self::warnings::{doubts_backup, is_in_doubt, lack_of_data, newer_former_copy, side_effects, warnings};
@@ -47,14 +47,16 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
 
     let inventory = CopyInventory::of_all(turn, &CopyQuery { without: vec![from.clone()], ..CopyQuery::default() });
     let (is_running, inventory) = answers(turn, &from).zip(inventory).ok_or(Halt::Waiting)?;
+    let mut directories = Vec::new();
     if request.node.is_some() && !request.standbys_only {
+        directories = directories_on(view, &from);
         groups.extend(groups_gone_to(view, &from, &inventory));
     }
     if groups.is_empty() {
-        return match view.object(&node_key(&from)) {
-            Some(_) => Ok(Vec::new()),
-            None => refuse(format!("node {from} does not exist, and no volume is left on it")),
-        };
+        if directories.is_empty() && view.object(&node_key(&from)).is_none() {
+            return refuse(format!("node {from} does not exist, and no volume is left on it"));
+        }
+        return Ok(directories);
     }
     if is_running && request.node.is_some() {
         return refuse(format!(
@@ -110,6 +112,7 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
             None => plan.problem = Some(lack_of_data(view, group, is_running)),
         }
     }
+    plans.extend(directories);
     Ok(plans)
 }
 
@@ -120,6 +123,22 @@ pub fn check_promotable(view: &View, group: &VolumeGroup) -> Result<(), Operatio
         replaces.push(VolumeActivity::Restoring);
     }
     group.volumes.keys().try_for_each(|claim| check_free(view, &group.namespace, claim, &replaces))
+}
+
+/// Returns a plan with a problem for each PVC whose `hostPath` or `local` PV only this node has.
+fn directories_on(view: &View, node: &str) -> Vec<PlannedPromotion> {
+    let remaining = Vec::from_iter(view.objects(&NODES, None).map(|it| it.key.name()).filter(|name| *name != node));
+    let volumes = view.objects(&PERSISTENT_VOLUMES, None).filter_map(|it| it.decoded::<PersistentVolume>().ok());
+
+    let plan = |stranded: StrandedDirectory| PlannedPromotion {
+        namespace: stranded.claim.namespace().to_owned(),
+        claims: vec![stranded.claim.name().to_owned()],
+        problem: Some(stranded.problem()),
+        volumes: vec![stranded.volume],
+        from: stranded.node,
+        ..PlannedPromotion::default()
+    };
+    volumes.filter_map(|volume| StrandedDirectory::of(&volume, node, &remaining)).map(plan).collect()
 }
 
 /// Returns the smallest groups of a node, because a volume that nothing mounts need not share the fate of others.

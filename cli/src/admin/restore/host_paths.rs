@@ -230,7 +230,8 @@ impl<'a> HostPathRestore<'a> {
         let is_by_need = self.selector.takes_whole_namespaces() && (is_current || target.node == path.data.node);
         let why = match &files {
             Some(files) if !files.is_empty && !options.overwrite && is_by_need => {
-                Some(format!("{target} has files; to replace them: {own_command} --overwrite"))
+                let in_use = if files.users.is_empty() { "" } else { " --in-use" };
+                Some(format!("{target} has files; to replace them: {own_command} --overwrite{in_use}"))
             }
             Some(files) if files.is_empty && is_current && self.is_empty(&path.volume) => {
                 Some(format!("{target} is empty, and so is its backup"))

@@ -30,6 +30,7 @@ use copepod_client::{
     output::plain,
     volumes::{promotions, volume_copies, volume_moves},
 };
+use copepod_forecast::StrandedDirectory;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube_core::params::DeleteParams;
@@ -60,6 +61,8 @@ pub struct LostNodes {
     existing: Vec<String>,
     /// By `NAMESPACE/CLAIM`.
     volumes: BTreeMap<String, LostVolume>,
+    /// The PVCs of their `hostPath` and `local` PVs, which the user has to restore.
+    directories: Vec<StrandedDirectory>,
     /// For those whose standby is newer than the backup.
     promotions: Vec<PlannedPromotion>,
     /// The PVCs on them that `plan` has dealt with, and that are not restored.
@@ -78,6 +81,7 @@ impl LostNodes {
             lost.existing.contains(name)
                 || with_paths.contains(*name)
                 || lost.volumes.values().any(|it| it.lost_node == **name)
+                || lost.directories.iter().any(|it| it.node == **name)
         };
         match names.iter().find(|name| !is_known(name)) {
             Some(name) => Err(CliError::new(format!("node {name} does not exist, and no volume is left on it"))),
@@ -120,7 +124,8 @@ impl LostNodes {
             }
         }
         volumes.retain(|_, volume| names.contains(&volume.lost_node));
-        Ok(LostNodes { names, existing, volumes, ..LostNodes::default() })
+        let directories = stranded_directories(restore, &names)?;
+        Ok(LostNodes { names, existing, volumes, directories, ..LostNodes::default() })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -130,13 +135,13 @@ impl LostNodes {
     /// Leaves out a volume that cannot be restored, if it is on one of these nodes.
     pub fn strand(&mut self, label: &str, why: &str) {
         if let Some(volume) = self.volumes.remove(label) {
-            self.leave_behind(label, &volume, why);
+            self.leave_behind(label, &volume.lost_node, why);
         }
     }
 
-    fn leave_behind(&mut self, label: &str, volume: &LostVolume, why: &str) {
+    fn leave_behind(&mut self, label: &str, node: &str, why: &str) {
         println!("{label} cannot be restored: {}", plain(why));
-        let effect = format!("give up node {} with the data of PVC {label}, which is not restored", volume.lost_node);
+        let effect = format!("give up node {node} with the data of PVC {label}, which is not restored");
         self.hazards.push(Hazard::new(HazardKind::StrandsData, label, effect));
         self.settled.insert(label.to_owned());
         self.n_left += 1;
@@ -182,7 +187,7 @@ impl LostNodes {
                 _ => planned.and_then(|planned| planned.problem.clone()),
             };
             if let Some(why) = obstacle {
-                self.leave_behind(&label, &volume, &why);
+                self.leave_behind(&label, &volume.lost_node, &why);
                 continue;
             }
             let age = format_age(taken, Timestamp::now());
@@ -198,6 +203,10 @@ impl LostNodes {
             let hazard = Hazard::new(HazardKind::LosesWrites, &label, effect);
             self.hazards.push(hazard.with_fix(advise_switching_off(&volume.lost_node)));
             self.volumes.insert(label, volume);
+        }
+        for stranded in std::mem::take(&mut self.directories) {
+            let label = format!("{}/{}", stranded.claim.namespace(), stranded.claim.name());
+            self.leave_behind(&label, &stranded.node, &stranded.problem());
         }
         for (what, node) in runtime.block_on(volume_moves::immovable(client, &self.names))? {
             let effect = format!("give up node {node} with {what}");
@@ -374,6 +383,25 @@ fn local_volumes(restore: &VolumeRestore) -> CliResult<BTreeMap<String, LostVolu
         Some((format!("{}/{}", claim.namespace(), claim.name()), lost))
     });
     Ok(volumes.collect())
+}
+
+/// Lists the PVCs whose `hostPath` or `local` PV only these nodes have.
+fn stranded_directories(restore: &VolumeRestore, lost: &[String]) -> CliResult<Vec<StrandedDirectory>> {
+    if lost.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let (client, runtime) = (&restore.cluster.client, &restore.cluster.runtime);
+    let nodes = runtime.block_on(client.api::<Node>(None).all())?;
+    let names = nodes.iter().map(|node| text_at(node, "metadata.name"));
+    let remaining = Vec::from_iter(names.filter(|name| lost.iter().all(|own| own != name)));
+
+    let volumes = runtime.block_on(client.api::<PersistentVolume>(None).all())?;
+    let stranded = volumes.iter().filter_map(|value| {
+        let volume = PersistentVolume::from_value(value).ok()?;
+        lost.iter().find_map(|node| StrandedDirectory::of(&volume, node, &remaining))
+    });
+    Ok(stranded.collect())
 }
 
 fn lack_of_backup(label: &str, backup: &OpenedBackup) -> String {

@@ -1,7 +1,7 @@
 //! The symptoms of backups: schedules that fail or are late, damaged repositories, PVCs and host paths that no schedule
 //! protects, and a cluster that is a rehearsal.
 
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 use copepod_api::{
     Gate, Key, Object, Resource, Timestamp,
@@ -11,11 +11,12 @@ use copepod_api::{
         host_data::{HostData, SERVICE_KINDS, saves_host_paths},
         needs_backup,
     },
-    compose::{HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL},
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
     json::{list_at, text_at},
-    resource::{BACKUP_SCHEDULES, CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS},
+    resource::{BACKUP_SCHEDULES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS},
     time::{self, SignedDuration, cron::Schedule},
 };
+use copepod_controllers::workloads::compose::host_paths;
 use copepod_diagnosis::patch_command;
 use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
@@ -117,16 +118,7 @@ fn shortfall(best: Option<(Protection, &str)>) -> Option<(String, String)> {
 
 /// Reports each service with a host path that is not protected, once.
 fn of_host_paths(view: &View, schedules: &[ScheduleScope<'_>]) -> Vec<Symptom> {
-    // Only the objects that matter are decoded.
-    let list = |resource: &Resource, namespace: Option<&str>| -> Result<Vec<Value>, Infallible> {
-        let objects = view.objects(resource, namespace).filter(|object| {
-            object.meta.labels.contains_key(SERVICE_LABEL)
-                || [NODES, NAMESPACES].contains(resource)
-                || *resource == CONFIG_MAPS && object.key.name().ends_with(HOST_PATHS_SUFFIX)
-        });
-        Ok(objects.map(|object| object.to_value()).collect())
-    };
-    let Ok(all) = HostData::of_cluster(&list);
+    let all = host_paths::host_data(view);
 
     let mut found: Vec<Symptom> = Vec::new();
     for data in &all {

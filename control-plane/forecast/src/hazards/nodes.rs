@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, NodeReadiness, Object,
+    backups::host_data::HostData,
     drain::DrainedWorkload,
     hazards::{Hazard, HazardKind},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec},
@@ -14,10 +15,11 @@ use copepod_api::{
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     volume_copies::{DeletedClaim, KEEPS_COPIES_ANNOTATION, UNUSED_COPIES_ANNOTATION},
 };
-use copepod_controllers::nodes::drain::workload;
+use copepod_controllers::{nodes::drain::workload, workloads::compose::host_paths};
 use copepod_store::View;
 
 use super::WriteReview;
+use crate::directories::{directory_restore_steps, is_directory_on};
 
 pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
     if !review.requests.iter().any(|request| request.target.resource == NODES) {
@@ -48,7 +50,31 @@ pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
         hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
     }
     hazards.extend(deleted.iter().filter_map(|node| stranded_copies(review.before, node)));
+    hazards.extend(stranded_paths(review, &deleted));
     hazards
+}
+
+/// Returns the hazards to the host paths of Compose services, unless those services also have them on a remaining node.
+fn stranded_paths(review: &WriteReview, deleted: &[&Object]) -> Vec<Hazard> {
+    let is_lost = |data: &HostData| deleted.iter().any(|node| node.key.name() == data.node);
+    let (lost, kept): (Vec<HostData>, Vec<HostData>) =
+        host_paths::host_data(review.before).into_iter().partition(is_lost);
+    let is_kept = |data: &HostData| {
+        let mut same = kept.iter().filter(|other| other.namespace == data.namespace && other.path == data.path);
+        same.any(|other| other.services.is_superset(&data.services))
+    };
+
+    let hazard = |data: &HostData| {
+        let HostData { namespace, node, path, .. } = data;
+        let services = Vec::from_iter(data.services.iter().map(|(_, service)| format!("{namespace}/{service}")));
+        let effect = format!("take away the files of {} in the host path {path} of {node}", services.join(", "));
+        let fix = format!(
+            "to continue from a backup on another node, switch {node} off, and run `copepod restore BACKUP --lost-node {node}`"
+        );
+        let key = Key::new(PODS, namespace.as_str(), data.name().as_str());
+        review.hazard_to(&key, HazardKind::StrandsData, effect, Some(fix), "take away the files of a host path")
+    };
+    lost.iter().filter(|data| !is_kept(data)).map(hazard).collect()
 }
 
 /// Returns the hazard to the copies that a node keeps without a PV. A copy that a move has left has a successor, and
@@ -107,22 +133,19 @@ fn stranded(review: &WriteReview, volume: &Object, node: &str, fix: &str) -> Opt
 
     let owner = if is_in_use { "PVC" } else { "the deleted PVC" };
     let effect = format!("take away the files of {owner} {}/{}, which are on {node}", key.namespace(), key.name());
-    let fix = is_in_use.then(|| fix.to_owned());
+    let fix = is_in_use.then(|| match persistent_volumes::local(&spec) {
+        Some(_) => fix.to_owned(),
+        None => format!("afterwards, {}", directory_restore_steps(key.namespace(), key.name(), volume.key.name())),
+    });
     Some(review.hazard_to(&key, HazardKind::StrandsData, effect, fix, "take away the files of a PVC"))
 }
 
-/// Whether a volume's files are on the disk of a node. The node affinity of other volumes only limits access to them.
+/// Whether a volume's files are on the disk of a node.
 fn is_stored_on(spec: &PersistentVolumeSpec, node: &str) -> bool {
-    if let Some((own_node, _)) = persistent_volumes::local(spec) {
-        return own_node == node;
+    match persistent_volumes::local(spec) {
+        Some((own_node, _)) => own_node == node,
+        None => is_directory_on(spec, node),
     }
-
-    let is_directory = spec.local.is_some() || spec.host_path.is_some();
-    let selects = |node: &str| {
-        persistent_volumes::is_reachable(spec, node, |label| (label == "kubernetes.io/hostname").then_some(node))
-    };
-    // An affinity that accepts any name is that of a mount that all machines have.
-    is_directory && selects(node) && !selects("")
 }
 
 #[cfg(test)]
@@ -173,6 +196,23 @@ mod tests {
 
         assert_eq!(deletion(&cluster, "n1"), ["downtime:db", "strands-data:db"]);
         assert_eq!(deletion(&cluster, "n2"), ["strands-data:pair"]);
+    }
+
+    #[test]
+    fn deleting_a_node_strands_the_host_paths_that_only_it_has() {
+        let strands = |cluster: &Cluster, node: &str| deletion(cluster, node).contains(&"strands-data:db".to_owned());
+
+        for (path, expected) in [("/srv/db writes", true), ("/srv/db", false), ("/run/db.sock writes", false)] {
+            let mut cluster = Cluster::of(&format!("node n1 | deployment db 1 host-path={path} | node n2"), 1);
+            assert_eq!(strands(&cluster, "n1"), expected, "{path}");
+            assert!(!strands(&cluster, "n2"), "{path}");
+
+            cluster.submit(&[report_health("n1", "Unknown")]);
+            assert_eq!(strands(&cluster, "n1"), expected, "{path}");
+        }
+
+        let spread = Cluster::of("node n1 | node n2 | deployment db 2 apart host-path=/srv/db writes", 1);
+        assert!(!strands(&spread, "n1"));
     }
 
     #[test]

@@ -228,6 +228,11 @@ pub(crate) fn locate(view: &View, request: &VolumeRequest) -> Result<(String, Vo
         let nodes = nodes
             .filter(|node| persistent_volumes::is_reachable(spec, node.key.name(), |key| node.meta.labels.get(key)));
         let nodes: Vec<&str> = nodes.map(|node| node.key.name()).collect();
+        if nodes.is_empty() {
+            let steps = copepod_forecast::directory_restore_steps(&request.namespace, &request.claim, name);
+            return Err(format!("no node of the cluster has {path}; {steps}"));
+        }
+
         let wanted = users.iter().map(|user| user.node.as_str()).chain(request.node.as_deref());
         let node = wanted
             .into_iter()

@@ -57,7 +57,8 @@ fn host_paths_are_restored_to_a_directory_in_place_and_on_another_node() {
 
     write("spoilt");
     let restore = ["restore", &backup, "--volumes", "all", "--overwrite", "--in-use"];
-    assert!(cluster.ok(&restore[..4]).contains("has files; to replace them"));
+    let skipped = cluster.ok(&restore[..4]);
+    assert!(skipped.contains("has files; to replace them") && skipped.contains("--overwrite --in-use"), "{skipped}");
     assert!(cluster.fails(&restore[..5]).contains("--accept downtime:default/web"));
     cluster.ok(&restore);
     until_saved();

@@ -9,11 +9,11 @@
 //! Only files in a path of the machine are worth waiting for. Any other tie yields when the service's local volume is on
 //! another node, and ends when its node is deleted.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
 use copepod_api::{
-    Key, NodeReadiness, Object, Plan, Request, RequestAction, Timestamp, User,
-    backups::host_data::record_name,
+    Key, NodeReadiness, Object, Plan, Request, RequestAction, Resource, Timestamp, User,
+    backups::host_data::{HostData, record_name},
     compose::{
         HOST_PATHS_SUFFIX, PROJECT_LABEL, SERVICE_LABEL, is_data_path,
         machine::{MachineTie, keys_overlap},
@@ -21,7 +21,7 @@ use copepod_api::{
     json::{list, set_field},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap},
     persistent_volumes,
-    resource::{CONFIG_MAPS, NODES, PODS},
+    resource::{CONFIG_MAPS, NAMESPACES, NODES, PODS},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::{Value, json};
@@ -43,6 +43,21 @@ const SPREAD_PREFIX: &str = "_spread.";
 /// Returns whether a pod is of a Compose service that uses a path, device or address of its machine.
 pub fn is_tied(pod: &Value) -> bool {
     pod["metadata"]["labels"][SERVICE_LABEL].is_string() && !MachineTie::of(pod).is_empty()
+}
+
+/// Lists the host paths that services write to, each with its node.
+pub fn host_data(view: &View) -> Vec<HostData> {
+    // Only the objects that matter are decoded.
+    let list = |resource: &Resource, namespace: Option<&str>| -> Result<Vec<Value>, Infallible> {
+        let objects = view.objects(resource, namespace).filter(|object| {
+            object.meta.labels.contains_key(SERVICE_LABEL)
+                || [NODES, NAMESPACES].contains(resource)
+                || *resource == CONFIG_MAPS && object.key.name().ends_with(HOST_PATHS_SUFFIX)
+        });
+        Ok(objects.map(|object| object.to_value()).collect())
+    };
+    let Ok(all) = HostData::of_cluster(&list);
+    all
 }
 
 /// Labels a new tied pod, and makes it prefer the node of the project's other tied pods. That matters if those have
@@ -78,16 +93,25 @@ pub fn node_selector(view: &View, pod: &Object) -> Result<Option<Value>, String>
         ));
     }
 
-    match view.object(&Key::new(NODES, "", name)).filter(|node| takes_pods(node)) {
-        Some(node) => Ok(Some(json!({HOSTNAME: host_name(node)}))),
-        None => Err(format!(
-            "waiting for node {name}, which has {} and is down, cordoned or deleted; to start on another node \
-             regardless, run `copepod delete configmap {} -n {}`",
-            tied.need,
-            tied.record.name(),
-            tied.record.namespace()
-        )),
+    if let Some(node) = view.object(&Key::new(NODES, "", name)).filter(|node| takes_pods(node)) {
+        return Ok(Some(json!({HOSTNAME: host_name(node)})));
     }
+
+    let advice = if tied.has_host_data {
+        format!(
+            "if it is gone for good, restore its files on another node with `copepod restore BACKUP --lost-node {name}`; \
+             to start without them"
+        )
+    } else {
+        "to start on another node regardless".to_owned()
+    };
+    Err(format!(
+        "waiting for node {name}, which has {} and is down, cordoned or deleted; {advice}, run \
+         `copepod delete configmap {} -n {}`",
+        tied.need,
+        tied.record.name(),
+        tied.record.namespace()
+    ))
 }
 
 /// Returns why a replacement would wait for this pod's node, even if its volumes were moved.
@@ -525,7 +549,9 @@ mod tests {
     fn a_service_stays_with_the_node_that_has_its_data() {
         assert_eq!(replacement("/srv/db", "node n1 | node n2"), (String::new(), json!("n1")));
         assert!(replacement("/srv/db", "node n1 silent | node n2").0.starts_with("waiting for node n1"));
-        assert!(replacement("/srv/db", "node n2").0.contains("delete configmap shop.host-paths -n "));
+        let (reason, _) = replacement("/srv/db", "node n2");
+        let (first, _) = reason.split_once("delete configmap shop.host-paths -n ").unwrap();
+        assert!(first.contains("restore BACKUP --lost-node n1"), "{reason}");
         assert_eq!(replacement("/etc/localtime", "node n2"), (String::new(), Value::Null));
     }
 }

@@ -20,6 +20,7 @@
 //! | `quota=N` | the namespace may have so many pods |
 //! | `pinned=NODE` | the template sets `nodeName` |
 //! | `host-network`, `host-path=PATH` | a Compose service that uses this of its machine |
+//! | `writes` | that service mounts its host path writable |
 //! | `tolerant` | the pods tolerate every taint |
 
 use copepod_api::{
@@ -104,7 +105,11 @@ impl Item<'_> {
     }
 
     fn object(&self, api_version: &str, kind: &str, spec: Value) -> Value {
-        let metadata = json!({"name": self.name, "namespace": self.name, "labels": {"app": self.name}});
+        let mut metadata = json!({"name": self.name, "namespace": self.name, "labels": {"app": self.name}});
+        if self.has("writes") {
+            metadata["labels"][PROJECT_LABEL] = json!(self.name);
+            metadata["labels"][SERVICE_LABEL] = json!(self.name);
+        }
         json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec})
     }
 
@@ -211,6 +216,9 @@ impl Item<'_> {
         if let Some(path) = self.value("host-path") {
             let of_host = json!({"name": "host", "hostPath": {"path": path}});
             spec["volumes"] = self.volume().into_iter().chain([of_host]).collect();
+        }
+        if self.has("writes") {
+            container["volumeMounts"] = json!([{"name": "host", "mountPath": "/host"}]);
         }
         if self.has("tolerant") {
             spec["tolerations"] = json!([{"operator": "Exists"}]);

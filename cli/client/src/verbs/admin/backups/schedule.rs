@@ -263,18 +263,19 @@ fn print_summary(proposal: &ScheduleProposal, is_update: bool, host_paths: Optio
         let state = if is_update { "was updated, and is taking a backup" } else { "is taking its first backup" };
         println!("backupschedule/{name} {state}; see `copepod get backupschedules` for the result");
     }
-    println!("  it saves {}", contents(spec));
+    println!("  it saves {}", contents(spec, host_paths == Some(true)));
     if !spec.volumes.is_empty() && host_paths != Some(true) {
         println!("  it leaves out the host paths of Compose services, unless you pass --host-paths");
     }
     println!("  it runs at {} ({}), and keeps {}", spec.schedule, spec.time_zone, retention(spec));
 }
 
-fn contents(spec: &BackupScheduleSpec) -> String {
+fn contents(spec: &BackupScheduleSpec, has_host_paths: bool) -> String {
+    let kinds = if has_host_paths { "volumes and writable host paths" } else { "volumes" };
     let volumes = match spec.volumes.as_str() {
         "" => return "the state, and no volume".to_owned(),
-        "all" => "all volumes".to_owned(),
-        selector => format!("the volumes that match {selector}"),
+        "all" => format!("all {kinds}"),
+        selector => format!("the {kinds} that match {selector}"),
     };
     match spec.options.images {
         true => format!("the state, {volumes}, and the pushed images in use"),
@@ -295,6 +296,16 @@ fn retention(spec: &BackupScheduleSpec) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_summary_lists_host_paths_if_they_are_saved() {
+        for (volumes, has_host_paths, expected) in
+            [("all", true, true), ("app=db", true, true), ("all", false, false), ("", true, false)]
+        {
+            let spec = BackupScheduleSpec { volumes: volumes.to_owned(), ..BackupScheduleSpec::default() };
+            assert_eq!(contents(&spec, has_host_paths).contains("host paths"), expected, "{volumes}");
+        }
+    }
 
     #[test]
     fn an_update_applies_only_to_the_version_that_was_compared() {
