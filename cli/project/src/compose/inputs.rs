@@ -355,13 +355,15 @@ impl ProjectInput {
     }
 
     /// Returns the first file of the release if the repository has it in another directory than that of this command.
+    /// An untracked file does not count, because a script may generate a new directory for each release.
     fn file_of_other_directory(&self, old: &InputNames, names: &InputNames) -> Option<String> {
         let (before, now) = (old.place.as_ref()?, names.place.as_ref()?);
         let up = "../".repeat(Path::new(now).components().count());
         let path = self.path_of(&format!("{up}./{before}/{}", old.files.first()?));
 
         let is_other = !Path::new(now).ends_with(before) || before.is_empty() && !now.is_empty();
-        (is_other && self.machine().is_file(&path)).then(|| env_file_key(Path::new(&self.recording.directory), &path))
+        let is_in_repository = || self.machine().is_file(&path) && self.machine().is_shared_file(&path);
+        (is_other && is_in_repository()).then(|| env_file_key(Path::new(&self.recording.directory), &path))
     }
 
     /// Returns the remembered profiles without which a service of these files is no longer enabled.
