@@ -15,7 +15,7 @@ SECOND_FILES = "added/page:new changed:two new-name:moved same:same"
 
 RESTARTS = Intentional("yes", "no", "A change of tracked files restarts the service")
 COPY = Intentional("yes", "no", "is a read-only copy")
-REFUSED = Intentional("0", "1", "fails without `--force`")
+REFUSED = Intentional("0", "1", "that is the hazard `loses-writes`")
 NOT_REPLACED = Intentional("two", "container", REFUSED.listed_as)
 NOT_SENT = Intentional("three", "two", "Files that Git ignores are no longer sent")
 
