@@ -145,7 +145,8 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     }
 
     let (commit, warning) = ask_git(order.as_ref())?;
-    plan.warnings.extend(warning);
+    let is_hazard = plan.hazards.iter().any(|hazard| hazard.id.is_of(HazardKind::Reverts));
+    plan.warnings.extend(warning.filter(|_| !is_hazard));
     plan.request.release = order.map(|order| ReleaseOrder { commit, digests: plan.images.resolved(), ..order });
     plan.request.objects = plan.steps.obsolete.iter().filter_map(deletion).collect();
     Ok(plan)
@@ -313,6 +314,7 @@ fn plan_compose(
     plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
     plan.hazards.extend(projects.iter().flat_map(|project| project.inputs.hazards.iter().cloned()));
     if let ([project], false) = (&projects[..], intent.is_for_names_only) {
+        plan.hazards.extend(stale::revert_hazard(project, facts)?);
         plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
     }
     if let Some(prune) = &mut plan.request.prune {

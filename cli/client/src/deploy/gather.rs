@@ -86,6 +86,9 @@ async fn answer(client: &Client, facts: &mut ProjectFacts) -> CliResult {
         fill_locally(&mut facts.heads, |directory| git::commit(directory)),
         fill_locally(&mut facts.commits, |(directory, commit)| git::has_commit(directory, commit)),
         fill_locally(&mut facts.missing_ancestors, |(directory, commit)| git::is_missing_commit(directory, commit)),
+        fill_locally(&mut facts.unseen_commits, |(directory, commit, since)| {
+            git::is_unseen_commit(directory, commit, *since) == Some(true)
+        }),
         fill_locally(&mut facts.merged_files, |(path, text, since)| git::has_had_text(path, text, *since)
             == Some(true)),
         fill_locally(&mut facts.compose_projects, |top| git::compose_projects(top)),

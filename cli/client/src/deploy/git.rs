@@ -46,6 +46,19 @@ pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
         && git(directory, &["rev-parse", "--is-shallow-repository"]).is_some_and(|answer| answer == "false")
 }
 
+/// Returns whether a checkout was never at a commit, and has no pushed commit from after a time that may replace it.
+pub fn is_unseen_commit(directory: &Path, commit: &str, since: Timestamp) -> Option<bool> {
+    let visited = git(directory, &["rev-list", "--walk-reflogs", "HEAD"])?;
+    if visited.lines().any(|line| line == commit.trim_end_matches("-dirty")) {
+        return Some(false);
+    }
+
+    let since = format!("--max-age={}", since.as_second() + 1);
+    let newer = git(directory, &["rev-list", "--count", &since, "HEAD"])?;
+    let unpushed = git(directory, &["rev-list", "--count", &since, "HEAD", "--not", "--remotes"])?;
+    Some(newer == unpushed)
+}
+
 /// Returns whether a file has had this text in the history of its checkout, at or after a time.
 pub fn has_had_text(path: &Path, text: &str, since: Timestamp) -> Option<bool> {
     let (directory, name) = (path.parent()?, path.file_name()?.to_str()?);
@@ -145,6 +158,32 @@ mod tests {
         for (text, expected) in [("new", [true, true]), ("old", [true, false]), ("other", [false, false])] {
             assert_eq!(times.map(|since| has_had_text(&file, text, since).unwrap()), expected, "{text}");
         }
+    }
+
+    #[test]
+    #[ignore = "needs git"]
+    fn a_commit_is_unseen_until_the_checkout_was_at_it_or_has_a_newer_pushed_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let (ann, bob) = (directory.path(), &directory.path().join("bob"));
+        let run = |clone: &Path, line: &str| {
+            let line = format!("-c user.name=test -c user.email=test@example.com {line}");
+            git(clone, &line.split(' ').collect::<Vec<_>>()).expect(&line)
+        };
+        for line in ["init", "commit --allow-empty -m base", "clone . bob", "commit --allow-empty -m deployed"] {
+            run(ann, line);
+        }
+
+        let deployed = commit(ann);
+        let [before, after] =
+            [-600, 600].map(|offset| Timestamp::from_second(Timestamp::now().as_second() + offset).unwrap());
+        run(ann, "commit --allow-empty --amend -m amended");
+        assert_eq!(is_unseen_commit(ann, &format!("{deployed}-dirty"), after), Some(false));
+        assert_eq!(is_unseen_commit(bob, &deployed, after), Some(true));
+        assert_eq!(is_unseen_commit(bob, &deployed, before), Some(false));
+
+        run(bob, "checkout --orphan own");
+        run(bob, "commit --allow-empty -m unpushed");
+        assert_eq!(is_unseen_commit(bob, &deployed, before), Some(true));
     }
 
     #[test]

@@ -1,12 +1,13 @@
-//! Guards the services that a checkout is missing only because it is behind the live release.
+//! Guards the code and the services that a checkout is missing only because it is behind the live release.
 //!
-//! A checkout without the commit of the live release may never have had them. A squash merge or a rebase also loses
-//! that commit, but brings its Compose files into the history, so a service that is missing after that was removed on
-//! purpose.
+//! A checkout without the commit of the live release may never have had them. An amend, a rebase or a squash merge also
+//! loses that commit. The checkout has then been at it, or has a newer pushed commit, and may replace the code. If it
+//! also has the release's Compose files in its history, a service that is missing was removed on purpose.
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
+    Timestamp,
     compose::SERVICE_LABEL,
     hazards::{Hazard, HazardKind},
     json::{at, text, text_at},
@@ -14,6 +15,26 @@ use copepod_api::{
 use serde_json::Value;
 
 use crate::{Decided, compose::ProjectInput, facts::ProjectFacts, manifest::ObjectManifest};
+
+/// Returns a hazard if the checkout would replace a release whose commit it has never seen.
+pub(super) fn revert_hazard(project: &ProjectInput, facts: &ProjectFacts) -> Decided<Option<Hazard>> {
+    let (Some(directory), Some(live), Some(since)) = (project.directory(), project.stored.live(), live_since(project))
+    else {
+        return Ok(None);
+    };
+
+    let commit = &live.spec.commit;
+    if !*facts.missing_ancestors.get((directory.to_owned(), commit.clone()))?
+        || !*facts.unseen_commits.get((directory.to_owned(), commit.clone(), since))?
+    {
+        return Ok(None);
+    }
+
+    let subject = format!("{}/{}", project.stored.namespace, live.spec.project);
+    let effect = format!("revert release {}, whose commit this checkout does not contain", live.spec.number);
+    let fix = format!("to keep its changes, pull or merge commit {commit:.8}, and apply again");
+    Ok(Some(Hazard::new(HazardKind::Reverts, subject, effect).with_fix(fix)))
+}
 
 /// Returns a hazard for each service of the live release that a stale checkout deletes with the `obsolete` objects.
 pub(super) fn deletion_hazards(
@@ -53,23 +74,23 @@ pub(super) fn deletion_hazards(
 
 /// Returns whether the checkout is certainly missing the live release's commit, and has not merged its files.
 fn is_stale(project: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
-    let (Some(directory), Some(history), Some(live)) =
-        (project.directory(), &project.stored.history, project.stored.live())
-    else {
-        return Ok(false);
-    };
+    let (Some(directory), Some(live)) = (project.directory(), project.stored.live()) else { return Ok(false) };
     if !*facts.missing_ancestors.get((directory.to_owned(), live.spec.commit.clone()))? {
         return Ok(false);
     }
 
-    // A change of variables repeats the commit of the release before it.
-    let of_commit = history.all().iter().filter(|release| release.spec.commit == live.spec.commit);
-    let since = of_commit.filter_map(|release| release.metadata.creation_timestamp).min();
-    let (Some(source), Some(since)) = (&project.stored.recording, since) else { return Ok(true) };
+    let (Some(source), Some(since)) = (&project.stored.recording, live_since(project)) else { return Ok(true) };
 
     let names = source.input_names().files;
     let files = names.iter().zip(source.files.iter().map(|(_, text)| text));
     let included = source.texts.iter().filter(|(_, text)| copepod_compose::is_compose(text));
     let questions = files.chain(included).map(|(name, text)| (directory.join(name), text.clone(), since));
     Ok(!facts.merged_files.get_all(questions)?.into_iter().all(|is_merged| *is_merged))
+}
+
+/// Returns when the live release's commit was first deployed. A change of variables repeats that commit.
+fn live_since(project: &ProjectInput) -> Option<Timestamp> {
+    let live = project.stored.live()?;
+    let of_commit = project.stored.history.as_ref()?.all().iter().filter(|it| it.spec.commit == live.spec.commit);
+    of_commit.filter_map(|release| release.metadata.creation_timestamp).min()
 }

@@ -40,6 +40,8 @@ pub(super) struct SimulatedDisk {
     pub repositories: Vec<SimulatedRepository>,
     /// The texts of files that a squash merge has brought into every history.
     pub merged: Vec<String>,
+    /// Whether no checkout has been at another's commit, or has pulled since.
+    pub has_unseen_commits: bool,
 }
 
 /// A checkout of a Git repository with one commit, which its clones share.
@@ -85,6 +87,7 @@ impl SimulatedClient<'_> {
         fill(&mut facts.missing_ancestors, |(directory, commit)| {
             !commit.is_empty() && disk.repository(directory).is_some_and(|it| it.commit != *commit)
         });
+        fill(&mut facts.unseen_commits, |_| disk.has_unseen_commits);
         fill(&mut facts.merged_files, |(_, text, _)| disk.merged.contains(text));
         fill(&mut facts.compose_projects, |top| disk.repository(top).map(|it| it.compose_projects.clone()));
     }

@@ -289,6 +289,24 @@ fn deleting_a_service_is_a_hazard_only_in_a_checkout_that_is_behind() {
 }
 
 #[test]
+fn replacing_a_release_whose_commit_was_never_seen_is_a_hazard() {
+    for (line, is_unseen, expected) in [
+        ("-C /behind/shop", true, "reverts:default/shop"),
+        ("-C /behind/shop", false, ""),
+        ("-C /current/shop", true, ""),
+        ("-C /without-git/shop", true, ""),
+    ] {
+        let mut shop = Shop::new();
+        shop.add_checkout("/current/shop", "a");
+        shop.add_checkout("/behind/shop", "b");
+        shop.disk.has_unseen_commits = is_unseen;
+
+        shop.deploy("-C /current/shop", &[MAIN]);
+        assert_eq!(shop.deploy(line, &[MAIN]), expected, "{line} {is_unseen}");
+    }
+}
+
+#[test]
 fn a_plan_knows_the_other_project_that_has_a_name() {
     let mut shop = Shop::new();
     shop.deploy("", &[MAIN]);
