@@ -134,6 +134,13 @@ pub fn claim_of_volume(volume: &PersistentVolume) -> Option<Key> {
     Some(Key::new(PERSISTENT_VOLUME_CLAIMS, namespace.unwrap_or_default(), name.unwrap_or_default()))
 }
 
+/// Returns whether a PVC writes to a node's own storage.
+pub fn is_node_storage(claim: &PersistentVolumeClaim, volume: &PersistentVolumeSpec) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    let is_hand_made = volume.host_path.is_some() || volume.local.is_some();
+    local(volume).is_some() || is_hand_made && modes.any(|mode| mode != "ReadOnlyMany")
+}
+
 /// The node and the directory name of a local volume; `None` for other volumes.
 pub fn local(spec: &PersistentVolumeSpec) -> Option<(&str, &str)> {
     let source = spec.csi.as_ref().filter(|source| source.driver == LOCAL_PROVISIONER)?;

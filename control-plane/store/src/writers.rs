@@ -14,7 +14,7 @@ use copepod_api::{
     config_copies::label,
     json::{at, find_number, set_field, text_at},
     k8s_openapi::api::{
-        core::v1::{PersistentVolumeClaim, PersistentVolumeSpec, Pod},
+        core::v1::{PersistentVolumeClaim, Pod},
         storage::v1::StorageClass,
     },
     persistent_volumes::{self, LOCAL_PROVISIONER, WRITER_ANNOTATION, WrittenVolume},
@@ -163,17 +163,11 @@ pub fn is_single_pod(view: &View, namespace: &str, claim: &str) -> bool {
 /// Returns whether a PVC is stored on a node, or will be.
 fn is_on_node(view: &View, namespace: &str, name: &str) -> bool {
     match (view.get::<PersistentVolumeClaim>(namespace, name), view.bound_volume(namespace, name)) {
-        (Some(claim), Some(volume)) => volume.spec.as_ref().is_some_and(|spec| is_node_storage(&claim, spec)),
+        (Some(claim), Some(volume)) => {
+            volume.spec.as_ref().is_some_and(|spec| persistent_volumes::is_node_storage(&claim, spec))
+        }
         _ => is_local(view, namespace, name),
     }
-}
-
-/// Returns whether a PVC writes to a node's own storage. The node must decide the same (`pod-workers/src/writers.rs`),
-/// or a rollout would wait for a pod that is held.
-fn is_node_storage(claim: &PersistentVolumeClaim, volume: &PersistentVolumeSpec) -> bool {
-    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-    let is_hand_made = volume.host_path.is_some() || volume.local.is_some();
-    persistent_volumes::local(volume).is_some() || is_hand_made && modes.any(|mode| mode != "ReadOnlyMany")
 }
 
 fn is_of_one_node(view: &View, namespace: &str, claim: &str) -> bool {

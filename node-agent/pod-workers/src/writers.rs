@@ -137,7 +137,8 @@ fn sharing(view: &NodeView, namespace: &str, name: &str) -> ClaimSharing {
 
 /// A PVC that is not bound yet may become local, and two pods must not both be admitted before that.
 fn sharing_of(claim: Option<&PersistentVolumeClaim>, volume: Option<&PersistentVolumeSpec>) -> ClaimSharing {
-    let may_be_local = claim.zip(volume).is_none_or(|(claim, volume)| is_node_storage(claim, volume));
+    let may_be_local =
+        claim.zip(volume).is_none_or(|(claim, volume)| persistent_volumes::is_node_storage(claim, volume));
 
     if claim.is_some_and(persistent_volumes::is_single_pod) {
         ClaimSharing::OnePod
@@ -146,13 +147,6 @@ fn sharing_of(claim: Option<&PersistentVolumeClaim>, volume: Option<&PersistentV
     } else {
         ClaimSharing::Any
     }
-}
-
-/// Returns whether a PVC writes to a node's own storage. The controllers must decide the same (`store/src/writers.rs`).
-fn is_node_storage(claim: &PersistentVolumeClaim, volume: &PersistentVolumeSpec) -> bool {
-    let mut modes = claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-    let is_hand_made = volume.host_path.is_some() || volume.local.is_some();
-    persistent_volumes::local(volume).is_some() || is_hand_made && modes.any(|mode| mode != "ReadOnlyMany")
 }
 
 /// Returns why `own` has to wait for `other`, if it has to.

@@ -263,7 +263,12 @@ impl Product {
     }
 
     fn client(&self) -> SimulatedClient<'_> {
-        static DISK: SimulatedDisk = SimulatedDisk { files: Vec::new(), repositories: Vec::new(), merged: Vec::new(), has_unseen_commits: false };
+        static DISK: SimulatedDisk = SimulatedDisk {
+            files: Vec::new(),
+            repositories: Vec::new(),
+            merged: Vec::new(),
+            has_unseen_commits: false,
+        };
         SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &DISK, refresh: None }
     }
 
