@@ -87,6 +87,8 @@ pub enum Gate {
     ReviewedDeletions,
     /// Servers refuse to take a mount from the PVC with its data. A leader of 0.5.0 only warns, which clients print.
     ReviewedMounts,
+    /// Compose ports can be private. An agent of 0.5.0 would ignore the scope, and admit everybody.
+    PrivatePorts,
     /// Nodes hold a second writer on a local volume. Replicas of 0.5.0 needed no declaration to share one, so the
     /// conversion adds it to their PVCs, and the upgrade lists those.
     HeldWriters,
@@ -99,6 +101,7 @@ impl Gate {
         Gate::HeldWriters,
         Gate::OptionalAcmeContact,
         Gate::LongerGracePeriod,
+        Gate::PrivatePorts,
         Gate::ImpliedCapabilities,
         Gate::ReviewedDeletions,
         Gate::ReviewedMounts,
@@ -110,6 +113,7 @@ impl Gate {
         match self {
             Gate::HostPathBackups => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
+            Gate::PrivatePorts => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
             Gate::HeldWriters | Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => {
                 ClusterLevel(6)

@@ -6,6 +6,7 @@ pub mod gpus;
 pub mod lifecycle;
 pub mod machine;
 pub mod networks;
+pub mod port_scopes;
 pub mod tasks;
 pub mod tracked_files;
 

@@ -37,6 +37,30 @@ impl IpFamily {
     }
 }
 
+/// The ranges that the Internet does not route.
+pub const PRIVATE_RANGES: [IpNet; 10] = [
+    ipv4_range([10, 0, 0, 0], 8),
+    // Carrier-grade NAT (RFC 6598), which VPNs use too.
+    ipv4_range([100, 64, 0, 0], 10),
+    ipv4_range([127, 0, 0, 0], 8),
+    ipv4_range([169, 254, 0, 0], 16),
+    ipv4_range([172, 16, 0, 0], 12),
+    ipv4_range([192, 168, 0, 0], 16),
+    // Test networks (RFC 2544).
+    ipv4_range([198, 18, 0, 0], 15),
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128)),
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7)),
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10)),
+];
+
+pub fn is_private(address: IpAddr) -> bool {
+    PRIVATE_RANGES.iter().any(|range| range.contains(&address))
+}
+
+const fn ipv4_range([a, b, c, d]: [u8; 4], prefix: u8) -> IpNet {
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix))
+}
+
 /// An address as a number.
 pub fn to_bits(address: IpAddr) -> u128 {
     match address {

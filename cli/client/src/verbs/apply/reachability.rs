@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{FromJson, node::machine_checks::OPEN_FIREWALL_ANNOTATION};
+use copepod_api::{FromJson, compose::port_scopes::is_public, node::machine_checks::OPEN_FIREWALL_ANNOTATION};
 use copepod_base::addresses::is_own;
 use futures::{
     StreamExt,
@@ -54,7 +54,7 @@ impl PrintedAddresses {
     pub fn add_site(&mut self, host: &str, listed: &[Value]) {
         let mut addresses = listed.iter().filter_map(|entry| entry["ip"].as_str()?.parse::<IpAddr>().ok());
         let first = addresses.next();
-        let others = addresses.filter(|address| address.is_ipv4() && dns::is_public(address));
+        let others = addresses.filter(|address| address.is_ipv4() && is_public(address));
 
         self.sites.extend(first.into_iter().chain(others).map(|address| (address, host.to_owned())));
     }

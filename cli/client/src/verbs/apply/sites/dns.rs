@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::acme::{CertificateProgress, SiteReport};
+use copepod_api::{
+    acme::{CertificateProgress, SiteReport},
+    compose::port_scopes::is_public,
+};
 use copepod_gateways::www_counterpart;
 use copepod_routes::SiteProbe;
 use futures::future::join_all;
@@ -160,17 +163,6 @@ fn advice(host: &str, cluster: &[IpAddr], resolved: Option<&[IpAddr]>) -> Option
         advice += &format!("\n  {host}. {kind} {address}");
     }
     Some(advice)
-}
-
-pub fn is_public(address: &IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => {
-            // The ranges for carrier-grade NAT (RFC 6598) and for test networks (RFC 2544).
-            let is_reserved = matches!(address.octets(), [100, 64..=127, ..] | [198, 18..=19, ..]);
-            !(is_reserved || address.is_private() || address.is_loopback() || address.is_link_local())
-        }
-        IpAddr::V6(address) => !(address.is_loopback() || address.is_unique_local() || address.is_unicast_link_local()),
-    }
 }
 
 #[cfg(test)]
