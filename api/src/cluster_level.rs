@@ -92,6 +92,10 @@ pub enum Gate {
     /// Nodes hold a second writer on a local volume. Replicas of 0.5.0 needed no declaration to share one, so the
     /// conversion adds it to their PVCs, and the upgrade lists those.
     HeldWriters,
+    /// A grant sets its namespace's Pod Security level. A leader of 0.5.0 does not, so clients warn.
+    ConfinedGrants,
+    /// A server token admits one machine. A leader of 0.5.0 admits any number, so clients warn.
+    SingleUseServerTokens,
     /// Backups save the host paths of Compose services. Servers and agents of 0.5.0 cannot read such a request.
     HostPathBackups,
 }
@@ -99,6 +103,8 @@ pub enum Gate {
 impl Gate {
     pub const ALL: &[Gate] = &[
         Gate::HeldWriters,
+        Gate::ConfinedGrants,
+        Gate::SingleUseServerTokens,
         Gate::OptionalAcmeContact,
         Gate::LongerGracePeriod,
         Gate::PrivatePorts,
@@ -115,6 +121,7 @@ impl Gate {
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
+            Gate::ConfinedGrants | Gate::SingleUseServerTokens => ClusterLevel(6),
             Gate::HeldWriters | Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => {
                 ClusterLevel(6)
             }

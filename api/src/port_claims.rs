@@ -29,6 +29,10 @@ pub const PORT_UNAVAILABLE: &str = "PortUnavailable";
 /// The Service had the port first, and gets the clients of the program.
 pub const PROGRAM_HIDDEN: &str = "ProgramHidden";
 
+/// The annotation of a namespace with the ports that stay at 127.0.0.1 despite its Pod Security level. A grant lists
+/// those that the namespace had when it got the level.
+pub const LOOPBACK_PORTS_ANNOTATION: &str = "copepod.io/loopback-ports";
+
 /// A protocol and a port number.
 pub type ProtocolPort = (&'static str, u16);
 

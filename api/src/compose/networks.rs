@@ -76,6 +76,9 @@ impl fmt::Display for NetworkMembership {
 /// The label of a namespace that selects its Pod Security level.
 pub const ENFORCED_LEVEL_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
+/// With the value `privileged`, this annotation of a ClusterRoleBinding states that its subjects may be root on the nodes.
+pub const BINDING_LEVEL_ANNOTATION: &str = "copepod.io/pod-security";
+
 /// Returns whether a namespace with these labels may join a network. A confined one needs the network's label,
 /// because its team could otherwise answer for the names that other teams look up.
 pub fn may_join(namespace_labels: &serde_json::Value, membership: &NetworkMembership) -> bool {

@@ -6,3 +6,7 @@ pub const CLI_MANAGER: &str = "copepod";
 /// Restores an earlier pod template. Its fields count as applied, so the next manifest replaces the template as a
 /// whole. Otherwise the two would mix, as in a probe with two handlers.
 pub const ROLLBACK_MANAGER: &str = "copepod-rollback";
+
+/// The commands that grant access, such as `user add`. Servers confine all that such a transaction grants, including
+/// what was granted before.
+pub const GRANT_MANAGER: &str = "copepod-grant";

@@ -5,7 +5,7 @@
 //! stores only a hash of the secret, in a Secret in kube-system that is named after the id. So nobody can obtain a
 //! token by reading the store.
 //!
-//! A token for nodes can be restricted to one node name or to one machine ([`JoinTokenTerms`]). The hash covers these
+//! A token can be restricted to one machine, and one for nodes to one name ([`JoinTokenTerms`]). The hash covers these
 //! terms, so nobody can relax them, and a server that does not know them rejects the token.
 //!
 //! A machine that joins as a server receives the authority's key, so the permission to write Secrets must not be enough
@@ -57,7 +57,7 @@ impl JoinToken {
     }
 }
 
-/// Restrictions of a token for nodes. By default, any number of machines may join with it, under any name.
+/// Restrictions of a token. Without any, any number of machines may join with it, under any name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinTokenTerms {
     /// The only node name that may join with the token.
@@ -136,9 +136,10 @@ impl JoinTokens {
     /// The entry of a Secret with the seal of all others.
     pub const SEAL: &str = "seal";
 
-    /// The seal of a Secret with these entries.
+    /// The seal of a Secret with these entries. It omits the record of the token's use, so that the machine can retry.
     pub fn seal(authority: &CertificateAuthority, secret_name: &str, data: &BTreeMap<String, String>) -> String {
-        let rest: BTreeMap<_, _> = data.iter().filter(|(entry, _)| *entry != JoinTokens::SEAL).collect_map();
+        let rest: BTreeMap<_, _> =
+            data.iter().filter(|(entry, _)| ![JoinTokens::SEAL, USED_BY].contains(&entry.as_str())).collect_map();
         authority.seal(json!(["join token", secret_name, rest]).to_string().as_bytes())
     }
 
