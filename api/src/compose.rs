@@ -81,6 +81,10 @@ pub const EXEC_AS_COMMAND: &str = "/dev/null/copepod-exec-as";
 /// expand references to them in probes and hooks.
 pub const COMMAND_VALUE_PREFIX: &str = "COMPOSE_VALUE_";
 
+/// The annotation of a service's Secret: the keys, with commas, whose values are written out in the Compose file. The
+/// values of its other keys come from variables or env files.
+pub const LITERALS_ANNOTATION: &str = "compose.copepod.io/literals";
+
 /// After a project's name: the ConfigMap that records, by `SERVICE.PATH`, which node has a path with data.
 pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
 
@@ -88,6 +92,12 @@ pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
 pub fn pod_template(workload: &Value) -> &Value {
     let spec = &workload["spec"];
     spec.get("template").unwrap_or(&spec["jobTemplate"]["spec"]["template"])
+}
+
+/// Returns whether the value of a key in a Secret is written out in a Compose file.
+pub fn is_literal(secret: &Value, key: &str) -> bool {
+    let keys = secret["metadata"]["annotations"][LITERALS_ANNOTATION].as_str();
+    keys.is_some_and(|keys| keys.split(',').any(|literal| literal == key))
 }
 
 /// Returns the services that a pod or pod template depends on, each with its condition.
