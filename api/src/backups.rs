@@ -42,6 +42,14 @@ pub const OFF_MACHINE_CONDITION: &str = "OffMachine";
 /// The condition that a BackupSchedule has while backups in its repository are known to be damaged.
 pub const REPOSITORY_DAMAGED_CONDITION: &str = "RepositoryDamaged";
 
+/// On a BackupSchedule, with the value `"true"`: an administrator has chosen to leave its backups unencrypted.
+pub const NO_PASSWORD_ANNOTATION: &str = "copepod.io/no-password";
+
+/// The refusal of a new backup file, repository or schedule that has neither a password nor `--no-password`.
+pub const PASSWORD_NEEDED: &str = "a backup contains the cluster's CA key and all Secrets, so it needs a password";
+pub const PASSWORD_ADVICE: &str = "create one with `openssl rand -hex 32 > ~/backup-password`, keep a copy elsewhere, \
+                                   and add --password-file ~/backup-password; or add --no-password to skip encryption";
+
 /// The destination that hints suggest.
 pub const SUGGESTED_DESTINATION: &str = "s3://BUCKET/PREFIX --password-file FILE";
 

@@ -98,6 +98,8 @@ pub enum Gate {
     SingleUseServerTokens,
     /// Backups save the host paths of Compose services. Servers and agents of 0.5.0 cannot read such a request.
     HostPathBackups,
+    /// A schedule can write to S3 without a password. A leader of 0.5.0 would refuse to take its backups.
+    UnencryptedBuckets,
 }
 
 impl Gate {
@@ -112,12 +114,14 @@ impl Gate {
         Gate::ReviewedDeletions,
         Gate::ReviewedMounts,
         Gate::HostPathBackups,
+        Gate::UnencryptedBuckets,
     ];
 
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
             Gate::HostPathBackups => ClusterLevel(6),
+            Gate::UnencryptedBuckets => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),

@@ -59,6 +59,7 @@ pub mod service_cidrs;
 pub mod sign_in;
 pub mod standby;
 pub mod stops;
+pub mod suspensions;
 pub mod template_pins;
 pub mod time;
 pub mod transactions;

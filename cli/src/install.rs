@@ -186,7 +186,8 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
     unit.install(&mut made)?;
     let kubeconfig = data_dir.join("admin.kubeconfig");
     unit.start()?;
-    until_ready(unit, async || is_ready(&kubeconfig).await).await?;
+    // A joining server may accept the first request before it learns that its first kubeconfig is revoked.
+    until_ready(unit, async || is_ready(&kubeconfig).await && is_ready(&kubeconfig).await).await?;
     let client = Client::of(&kubeconfig)?;
     println!("the server is running and starts at boot; the API is at https://{}", client.address());
     name_cluster(&client, given).await;

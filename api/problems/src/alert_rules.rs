@@ -61,6 +61,8 @@ rules! {
     BACKUP_FAILED: "BackupFailed" Warning 60,
     BACKUP_TOO_OLD: "BackupTooOld" Critical 60,
     BACKUP_DAMAGED: "BackupRepositoryDamaged" Critical 0,
+    BACKUP_NOT_ENCRYPTED: "BackupNotEncrypted" Warning 0,
+    USERS_SUSPENDED: "UsersSuspended" Warning 0,
     REHEARSAL: "ClusterIsRehearsal" Warning 0,
     VOLUME_NOT_BACKED_UP: "VolumeNotBackedUp" Warning 60,
     PORT_CONFLICT: "PortConflict" Warning 60,

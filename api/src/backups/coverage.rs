@@ -17,7 +17,7 @@ impl BackupCoverage {
         let key = if self.encrypted {
             "encrypted: the backup contains the cluster's CA key and all Secrets, and cannot be restored without its password"
         } else {
-            "not encrypted: anyone who can read the backup has the cluster's CA key and all Secrets; use --password-file"
+            "not encrypted: anyone who can read the backup has the cluster's CA key and all Secrets"
         };
         self.left_out.iter().map(|what| format!("left out: {what}")).chain([key.to_owned()]).collect()
     }

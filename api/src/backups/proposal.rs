@@ -32,6 +32,8 @@ pub struct CheckedSchedule {
 #[serde(default, rename_all = "camelCase")]
 pub struct RepositoryAccessChanges {
     pub password: Option<String>,
+    /// The user has chosen not to encrypt, which also drops a stored password.
+    pub no_password: bool,
     pub endpoint: Option<String>,
     pub region: Option<String>,
     pub credentials: Option<S3Credentials>,
@@ -61,7 +63,7 @@ pub enum MissingS3Setting {
 impl RepositoryAccessChanges {
     /// Returns the access to `place`. Whatever is not specified comes from `stored`.
     pub fn apply_to(self, stored: RepositoryAccess, place: &str) -> Result<RepositoryAccess, MissingS3Setting> {
-        let password = self.password.or(stored.password);
+        let password = self.password.or(stored.password.filter(|_| !self.no_password));
         if !place.starts_with(S3_SCHEME) {
             return Ok(RepositoryAccess { password, s3: None });
         }

@@ -24,7 +24,7 @@ use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
     connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, selector},
+    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, password_needed, selector},
 };
 use copepod_control_plane::BackupSummary;
 use k8s_openapi::api::core::v1::Namespace;
@@ -35,9 +35,8 @@ use super::{local_room::BoundedWriter, restore};
 
 const EXAMPLES: &str = "Examples:
   copepod backup run nightly
-  copepod backup cluster.backup
   copepod backup cluster.backup --password-file password
-  copepod backup state.backup --volumes none
+  copepod backup state.backup --password-file password --volumes none
   copepod backup s3://backups/prod --password-file password --keep 14
   copepod backup s3://backups/prod --password-file password --volumes app=db";
 
@@ -64,6 +63,9 @@ pub struct Backup {
     /// Read and store all data again, instead of only the changes
     #[arg(long)]
     full: bool,
+    /// Do not encrypt the backup. A file or a new repository needs either this flag or --password-file
+    #[arg(long, conflicts_with = "password_file")]
+    no_password: bool,
     /// Accepts nothing. Scripts for the previous release pass it
     #[arg(long = "yes", hide = true)]
     _yes: bool,
@@ -155,6 +157,11 @@ pub fn lineage(cluster: &RemoteCluster) -> CliResult<ClusterLineage> {
 
 fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> CliResult {
     let Some(path) = &backup.file else { return Err(CliError::new("the destination is missing")) };
+    let has_chosen = backup.no_password || backup.repository.has_password();
+    if !has_chosen && !location::has_repository(&backup.repository, path, cluster.runtime.clone())? {
+        return Err(password_needed());
+    }
+
     if is_repository(path) {
         return to_repository(cluster, backup, path, scope);
     }

@@ -12,12 +12,10 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
+pub use crate::subject::USER_TOKEN_PREFIX;
 use crate::{SERVICE_ACCOUNT_PREFIX, revocations::check_revocations};
 
 pub const USERS: Resource = Resource::known("copepod.io", "users");
-
-/// Precedes the ID of a User's token in the extra attribute `CREDENTIAL_ID`.
-pub const USER_TOKEN_PREFIX: &str = "UserToken=";
 
 /// Returns a stored user with their current groups. Fails if the user is revoked, removed or past their end date.
 pub fn current_user(view: &View, stored: &User, now: Timestamp) -> StatusResult<User> {

@@ -3,10 +3,10 @@
 //! The leader records the key in the Node. When the Node is deleted or gets another key, the same transaction creates a
 //! Revocation of the former one, which outlasts the Node.
 
-use copepod_api::{Key, Resource, node::restriction::NODE_KEY_ANNOTATION, resource::NODES};
+use copepod_api::{Key, node::restriction::NODE_KEY_ANNOTATION, resource::NODES};
 use copepod_store::View;
 
-pub const REVOCATIONS: Resource = Resource::known("copepod.io", "revocations");
+pub use copepod_api::suspensions::REVOCATIONS;
 
 /// An extra attribute of a node's user while the leader writes for its session. No certificate has it.
 pub const SESSION_ATTRIBUTE: &str = "copepod.io/node-session";

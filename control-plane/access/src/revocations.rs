@@ -6,17 +6,20 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    Object, Status, StatusResult, Timestamp, User,
-    user_extras::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY},
+    Key, Object, Status, StatusResult, Timestamp, User, shell_word,
+    suspensions::{SUSPENDED_GROUP_PREFIX, is_from_restore},
+    user_extras::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY, CREDENTIAL_ID},
 };
 use copepod_store::View;
 
-use crate::node_keys::REVOCATIONS;
+use crate::{node_keys::REVOCATIONS, subject::USER_TOKEN_PREFIX};
 
 /// What is denied, each with the name of its Revocation.
 #[derive(Default)]
 struct Denied {
     users: BTreeMap<String, String>,
+    /// Only a restore denies groups.
+    groups: BTreeMap<String, String>,
     public_keys: BTreeMap<String, String>,
     admin_kubeconfigs: Vec<Arc<Object>>,
 }
@@ -33,7 +36,16 @@ fn read(revocations: &mut dyn Iterator<Item = &Arc<Object>>) -> Denied {
     let mut denied = Denied::default();
     for revocation in revocations {
         let (spec, name) = (&revocation.value()["spec"], revocation.key.name());
-        denied.users.extend(spec["user"].as_str().map(|user| (user.to_owned(), name.to_owned())));
+        if let Some(user) = spec["user"].as_str() {
+            let is_suspension = is_from_restore(revocation.value());
+            if let Some(group) = user.strip_prefix(SUSPENDED_GROUP_PREFIX).filter(|_| is_suspension) {
+                denied.groups.insert(group.to_owned(), name.to_owned());
+            }
+            // A user who is both revoked and suspended is told of the revocation.
+            if !is_suspension || !denied.users.contains_key(user) {
+                denied.users.insert(user.to_owned(), name.to_owned());
+            }
+        }
         denied.public_keys.extend(spec["publicKey"].as_str().map(|key| (key.to_owned(), name.to_owned())));
         if spec["adminKubeconfigs"] == true {
             denied.admin_kubeconfigs.push(revocation.clone());
@@ -54,7 +66,10 @@ pub fn revocation_of(view: &View, user: &User) -> Option<String> {
         let revocation = denied.not_before(start).find(|revocation| !follows(&revocation.meta.uid))?;
         Some(revocation.key.name().to_owned())
     };
-    denied.users.get(&*user.name).or_else(by_key).cloned().or_else(by_age)
+    // A User is suspended and resumed by name.
+    let has_user_token = extra(CREDENTIAL_ID).is_some_and(|id| id.starts_with(USER_TOKEN_PREFIX));
+    let by_group = || user.groups.iter().find_map(|group| denied.groups.get(&**group)).filter(|_| !has_user_token);
+    denied.users.get(&*user.name).or_else(by_key).or_else(by_group).cloned().or_else(by_age)
 }
 
 /// The uids of the Revocations that an `admin.kubeconfig` has to name if it starts now.
@@ -66,5 +81,19 @@ pub fn revocations_to_follow(view: &View, now: Timestamp) -> Vec<String> {
 /// Fails if a Revocation denies the user or their credential.
 pub fn check_revocations(view: &View, user: &User) -> StatusResult<()> {
     let Some(name) = revocation_of(view, user) else { return Ok(()) };
-    Err(Status::new(401, "Unauthorized", format!("this credential of {:?} is denied by revocation/{name}", user.name)))
+    let revocation = view.object(&Key::new(REVOCATIONS, "", name.as_str())).map(|it| it.value());
+
+    let message = match revocation.filter(|it| is_from_restore(it)).map(|it| it["spec"]["user"].as_str()) {
+        None => format!("this credential of {:?} is denied by revocation/{name}", user.name),
+        Some(Some(suspended)) => format!(
+            "{suspended} is suspended, because the cluster was restored from a backup; ask an administrator to run \
+             `copepod user resume {}`",
+            shell_word(suspended)
+        ),
+        Some(None) => "this admin credential was revoked when the cluster was restored from a backup; get the new one \
+                       with `copepod install both --ssh USER@SERVER`, from admin.kubeconfig in a server's data \
+                       directory, or with `copepod up` for a local cluster"
+            .to_owned(),
+    };
+    Err(Status::new(401, "Unauthorized", message))
 }

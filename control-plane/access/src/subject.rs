@@ -8,6 +8,9 @@ use serde::Deserialize;
 /// The prefix of service accounts' user names.
 pub const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
+/// Precedes the ID of a User's token in the extra attribute `CREDENTIAL_ID`.
+pub const USER_TOKEN_PREFIX: &str = "UserToken=";
+
 /// The user name of a service account.
 pub fn service_account_user(namespace: &str, name: &str) -> String {
     format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}")

@@ -58,8 +58,9 @@ const MEASURED: [AlertRule; 7] = [
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
-const OF_SEVERAL_CAUSES: [AlertRule; 13] = [
+const OF_SEVERAL_CAUSES: [AlertRule; 14] = [
     AlertRule::REBOOT_STOPPED,
+    AlertRule::USERS_SUSPENDED,
     AlertRule::CANNOT_LOSE_NODE,
     AlertRule::VOLUME_NOT_BACKED_UP,
     AlertRule::BACKUP_DAMAGED,

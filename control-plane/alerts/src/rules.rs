@@ -6,6 +6,7 @@ mod backups;
 mod certificates;
 mod evictions;
 mod releases;
+mod users;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -158,6 +159,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     found.extend(releases::symptoms(view, now));
     found.extend(volumes::symptoms(view, now));
     found.extend(backups::symptoms(view, now));
+    found.extend(users::symptom(view));
     found.extend(certificates::order_symptoms(view, now));
     found
 }

@@ -21,12 +21,12 @@ impl BackupDestination<'_> {
     }
 
     pub fn open_or_create(&self) -> io::Result<BackupRepository> {
-        BackupRepository::open_or_create(self.store_to_write()?, self.access.password.as_deref())
+        BackupRepository::open_or_create(self.store()?, self.access.password.as_deref())
     }
 
     /// Opens the repository as a backup would, but writes nothing. Returns `None` if a backup would create it.
     pub fn inspect(&self) -> io::Result<Option<BackupRepository>> {
-        let store = self.store_to_write()?;
+        let store = self.store()?;
         // Somebody is waiting for the answer.
         store.watch_retries(Box::new(|_| false));
 
@@ -36,15 +36,6 @@ impl BackupDestination<'_> {
     /// Recovers the deleted objects that a versioned bucket still has, and returns their number.
     pub fn undelete(&self) -> io::Result<usize> {
         BackupRepository::undelete(&*self.store()?)
-    }
-
-    /// Checks the settings, and makes no request.
-    pub fn store_to_write(&self) -> io::Result<Arc<dyn BackupStore>> {
-        if self.place.starts_with(S3_SCHEME) && self.access.password.is_none() {
-            let why = "a backup holds the CA key, so S3 requires encryption: pass --password-file";
-            return Err(io::Error::other(why));
-        }
-        self.store()
     }
 
     fn store(&self) -> io::Result<Arc<dyn BackupStore>> {

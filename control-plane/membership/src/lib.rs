@@ -1,7 +1,7 @@
 //! How servers and nodes become part of the cluster, how servers speak to each other, and the keys that a server keeps.
 
 pub mod admin_api;
-mod admin_kubeconfig;
+pub mod admin_kubeconfig;
 pub mod admin_renewal;
 pub mod authority_state;
 pub mod clocks;

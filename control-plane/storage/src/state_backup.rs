@@ -6,6 +6,7 @@
 //! immutable view, so nobody has to stop for it, and it is written while it is sent.
 
 mod absent_nodes;
+mod credentials;
 mod rehearsal;
 mod unfinished_jobs;
 
@@ -28,8 +29,8 @@ use copepod_api::{
 use copepod_backup::{ClusterLineage, SavedVolume};
 use copepod_base::{AtomicFile, Durability};
 use copepod_membership::{
-    MembershipError, key_directory::KeyDirectory, key_source::EncryptionKeySource, original_servers::OriginalServers,
-    server_identity,
+    MembershipError, admin_kubeconfig, key_directory::KeyDirectory, key_source::EncryptionKeySource,
+    original_servers::OriginalServers, server_identity,
 };
 use copepod_replica::{Founder, RecoveredCluster, RecoveryError, Replica, SnapshotError, SnapshotSummary, crc32c};
 use copepod_store::{TxnError, View};
@@ -183,6 +184,8 @@ pub struct StoppedWork {
     pub schedules: Vec<String>,
     /// The Jobs that it has marked as failed, as `NAMESPACE/NAME`.
     pub jobs: Vec<String>,
+    /// The users and groups that are suspended.
+    pub users: Vec<String>,
 }
 
 /// Turns an empty directory into that of the first server of the same cluster, as it was when the backup was taken.
@@ -203,6 +206,8 @@ pub fn restore(
 
     // This runs when the backup is known to be intact, and before the state is written with the data key.
     let mut stopped = StoppedWork::default();
+    let mut restored = View::default();
+    let address = founder.address.clone();
     let amend = |mut view: View, members| {
         (view, stopped) = prepare(view, claims, purpose, Timestamp::now())?;
         if purpose == RestorePurpose::Recovery && !may_replace(&OriginalServers::new(members, &files)) {
@@ -210,6 +215,7 @@ pub fn restore(
         }
 
         keys.keep_shared(&files)?;
+        restored = view.clone();
         Ok(view)
     };
     let recovered = copepod_replica::restore(&data_dir.join("raft"), source, founder, &keys.data_keys, amend);
@@ -219,6 +225,7 @@ pub fn restore(
     })?;
 
     server_identity::write_identity(data_dir, &recovered)?;
+    admin_kubeconfig::write_after_restore(data_dir, &address, &keys, &restored)?;
     Ok((recovered, stopped))
 }
 
@@ -237,6 +244,7 @@ fn prepare(
     let view = crate::restored_state::forget_operations(absent_nodes::mark(saved, now)?)?;
     let awaited_paths = awaited_paths(&view, claims)?;
     let view = hold_back(view, claims, &awaited_paths, &mut schedules)?;
+    let (view, users) = credentials::withdraw(view, now)?;
     let (mut view, jobs) = unfinished_jobs::end(view, purpose, now)?;
 
     if purpose == RestorePurpose::Rehearsal {
@@ -245,7 +253,7 @@ fn prepare(
             return Err(BackupError::NotIsolated);
         }
     }
-    Ok((view, StoppedWork { schedules, jobs }))
+    Ok((view, StoppedWork { schedules, jobs, users }))
 }
 
 /// Returns the value of `AWAITED_PATHS_ANNOTATION`: the host paths of the state that may have files in the backup.

@@ -25,6 +25,16 @@ pub fn is_repository(place: &Path) -> bool {
     text.starts_with(S3_SCHEME) || text.ends_with('/') || text != "-" && place.is_dir()
 }
 
+/// Returns whether a repository already exists at a place. It writes nothing.
+pub fn has_repository(flags: &RepositoryArgs, place: &Path, runtime: Handle) -> CliResult<bool> {
+    if !is_repository(place) {
+        return Ok(false);
+    }
+
+    let place = text_of(place)?;
+    Ok(BackupDestination { place, access: &flags.access(place)?, runtime }.inspect().context(place)?.is_some())
+}
+
 pub fn open(flags: &RepositoryArgs, place: &Path, runtime: Handle) -> CliResult<BackupRepository> {
     let place = text_of(place)?;
     BackupDestination { place, access: &flags.access(place)?, runtime }.open().inspect(report_retries).context(place)

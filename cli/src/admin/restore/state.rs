@@ -1,11 +1,16 @@
 //! Writes the state of a backup into the directory of a new server, and says what to do next.
 
+use std::path::Path;
+
 use copepod_api::{
     backups::REHEARSAL_NOTICE,
     hazards::{Hazard, HazardKind},
 };
 use copepod_backup::SavedVolume;
-use copepod_client::error::{CliResult, ErrorContext};
+use copepod_client::{
+    error::{CliResult, ErrorContext},
+    output::plain,
+};
 use copepod_control_plane::{OriginalServers, RestorePurpose};
 use tokio::runtime::Handle;
 
@@ -64,6 +69,7 @@ pub(super) fn restore(
     for (volume, id) in &backup.elsewhere {
         println!("                 {}: not in this backup; use --id {id}", volume.label());
     }
+    print_access(&itself.data_dir, &stopped.users);
     match purpose {
         RestorePurpose::Recovery => {
             stopped.schedules.iter().for_each(|name| println!("  last of all:   copepod backup resume {name}"));
@@ -98,9 +104,8 @@ fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
     println!("                 it will act as production; for a test, restore again with --rehearsal");
     println!("  more servers:  copepod token create --role server");
     println!("  nodes:         reconnect automatically if they know this server's address");
-    println!("  access:        credentials that were withdrawn after the backup work again; repeat");
-    println!("                 each `copepod revoke`, `user remove` and `keys drop` since then");
     println!("  applications:  are as they were at the backup; apply your manifests again for later changes");
+    println!("                 their tokens stay valid, so repeat any `copepod keys drop` since the backup");
     println!("  images:        imported ones are in no backup; on new nodes, import the same archives,");
     println!("                 or import rebuilt images and release them with `copepod apply`");
     if has_data {
@@ -111,6 +116,17 @@ fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
         println!(
             "                 If the old nodes are gone, join new ones first, and add --yes to give the old ones up"
         );
+    }
+}
+
+fn print_access(data_dir: &Path, suspended: &[String]) {
+    println!("  access:        earlier admin kubeconfigs, invitations and join tokens are revoked; use");
+    println!("                 {}, or on your laptop run", data_dir.join("admin.kubeconfig").display());
+    println!("                 `copepod install both --ssh USER@SERVER` (`copepod up` for a local cluster)");
+    if !suspended.is_empty() {
+        println!("  suspended:     {}", plain(&suspended.join(", ")));
+        println!("                 any of them may have been removed after the backup; check `copepod user list`,");
+        println!("                 and then run `copepod user resume NAME…` or `copepod user resume --all`");
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use copepod_api::{
     Gate, Key, Object, Resource, Timestamp,
     backups::{
-        BACKUP_ANNOTATION, BACKUP_NOT_NEEDED, ClaimSelector, OFF_MACHINE_CONDITION, REHEARSAL_NOTICE,
-        REPOSITORY_DAMAGED_CONDITION, RESTORES_NAMESPACE, SUGGESTED_DESTINATION,
+        BACKUP_ANNOTATION, BACKUP_NOT_NEEDED, ClaimSelector, NO_PASSWORD_ANNOTATION, OFF_MACHINE_CONDITION,
+        REHEARSAL_NOTICE, REPOSITORY_DAMAGED_CONDITION, RESTORES_NAMESPACE, SUGGESTED_DESTINATION,
         host_data::{HostData, SERVICE_KINDS, saves_host_paths},
         needs_backup,
     },
@@ -34,6 +34,7 @@ pub(super) fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     let living = |resource: &Resource| view.objects(resource, None).filter(|it| !it.meta.is_terminating());
     let mut found: Vec<Symptom> = living(&BACKUP_SCHEDULES).flat_map(|it| of_schedule(it, now)).flatten().collect();
     found.extend(living(&BACKUP_SCHEDULES).filter_map(|schedule| damage(schedule)));
+    found.extend(living(&BACKUP_SCHEDULES).filter_map(|schedule| missing_password(schedule)));
     let scopes: Vec<ScheduleScope<'_>> = living(&BACKUP_SCHEDULES).filter_map(|it| ScheduleScope::of(it)).collect();
     found.extend(living(&PERSISTENT_VOLUME_CLAIMS).filter_map(|claim| of_claim(claim, &scopes)));
     found.extend(of_host_paths(view, &scopes));
@@ -219,6 +220,22 @@ fn damage(schedule: &Object) -> Option<Symptom> {
     let message = text_at(condition(&value, REPOSITORY_DAMAGED_CONDITION)?, "message").to_owned();
     let cure = "the alert ends with the schedule's next backup after the damaged backups are repaired or deleted";
     Some(Symptom::new(AlertRule::BACKUP_DAMAGED, FindingSubject::of(schedule), message, cure))
+}
+
+/// Reports a schedule whose last backup is not encrypted, unless an administrator has chosen that.
+fn missing_password(schedule: &Object) -> Option<Symptom> {
+    let is_chosen = schedule.meta.annotations.get(NO_PASSWORD_ANNOTATION).is_some();
+    if is_chosen || schedule.to_value()["status"]["coverage"]["encrypted"] != false {
+        return None;
+    }
+
+    let name = schedule.key.name();
+    let message = "its backups are not encrypted, so anyone who can read them has the CA key and all Secrets";
+    let fix = format!(
+        "run `copepod backup schedule {name} NEW_DESTINATION --password-file FILE`, and then delete the old backups; or \
+         run `copepod backup schedule {name} --no-password` to leave them unencrypted"
+    );
+    Some(Symptom::new(AlertRule::BACKUP_NOT_ENCRYPTED, FindingSubject::of(schedule), message.to_owned(), &fix))
 }
 
 fn condition<'a>(schedule: &'a Value, type_: &str) -> Option<&'a Value> {

@@ -3,8 +3,11 @@
 use std::io;
 
 use copepod_api::{
-    Key, Status, StatusResult, Timestamp,
-    backups::{BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccess, ScheduleProposal},
+    Gate, Key, Status, StatusResult, Timestamp,
+    backups::{
+        BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, PASSWORD_ADVICE, PASSWORD_NEEDED, RepositoryAccess,
+        ScheduleProposal,
+    },
     resource::BACKUP_SCHEDULES,
 };
 use copepod_backup::{BackupCatalog, BackupDestination};
@@ -26,12 +29,25 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     }
 
     // Somebody who may only edit objects must not get an edit sealed by an administrator's next update.
-    let stored = base.map(|base| seal::unseal(&base, &name, &backups.keys)).transpose();
+    let stored = base.as_ref().map(|base| seal::unseal(base, &name, &backups.keys)).transpose();
     let stored = stored.map_err(|error| Status::new(409, INVALID_SEAL_REASON, error.to_string()))?;
 
     spec.check(Timestamp::now()).map_err(Status::bad_request)?;
+    let no_password = access.no_password;
     let access = access.apply_to(stored.unwrap_or_default(), &spec.destination);
     let mut access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;
+
+    if access.password.is_none() {
+        let keeps_destination = |base: &BackupScheduleSpec| {
+            base.destination.trim_end_matches('/') == spec.destination.trim_end_matches('/')
+        };
+        if !no_password && !base.as_ref().is_some_and(keeps_destination) {
+            return Err(Status::bad_request(format!("{PASSWORD_NEEDED}; {PASSWORD_ADVICE}")));
+        }
+        if access.s3.is_some() {
+            view.level().require(Gate::UnencryptedBuckets, "--no-password for S3").map_err(Status::bad_request)?;
+        }
+    }
 
     let (catalog, password) = open(&view, &name, &spec, access.clone())
         .map_err(|error| Status::bad_request(format!("the server cannot use {}: {error}", spec.destination)))?;
@@ -65,7 +81,6 @@ fn open(
         s3.max_attempts = Some(ATTEMPTS);
     }
     let destination = BackupDestination { place: &spec.destination, access: &access, runtime: Handle::current() };
-    destination.store_to_write()?;
     if let Some(repository) = destination.inspect()? {
         return Ok((repository.catalog()?, repository.exact_password().map(str::to_owned)));
     }

@@ -39,7 +39,7 @@ pub(super) fn site_warning(view: &View, spec: &BackupScheduleSpec, access: &Repo
 pub(super) fn vanished(spec: &BackupScheduleSpec) -> io::Error {
     io::Error::other(format!(
         "the repository has vanished from {}; if that is a share, mount it on every server. To begin a new repository, run \
-         `copepod backup {} --volumes none` once on a server, with the schedule's password and S3 settings if it has any",
+         `copepod backup {} --volumes none` once on a server, with the schedule's S3 settings, and its password or --no-password",
         spec.destination,
         shell_word(&format!("{}/", spec.destination.trim_end_matches('/')))
     ))

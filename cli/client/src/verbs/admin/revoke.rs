@@ -3,6 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use copepod_api::{
+    shell_word,
+    suspensions::{is_from_restore, suspensions},
+};
 use copepod_identity::{CERTIFICATE_PUBLIC_KEY, user_of_certificate};
 use kube_core::params::ListParams;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -39,7 +43,9 @@ pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
         _ => ("admin-", json!({"adminKubeconfigs": true})),
     };
     // One Revocation for each, so that deleting it lifts the denial. That of admin.kubeconfig goes by its time.
-    if let Some(known) = existing(client).await?.iter().find(|it| it["spec"] == spec && !args.admin) {
+    if let Some(known) =
+        existing(client).await?.iter().find(|it| it["spec"] == spec && !args.admin && !is_from_restore(it))
+    {
         println!("revocation/{} exists already", text(&known["metadata"]["name"]));
         return Ok(());
     }
@@ -58,7 +64,21 @@ pub async fn run(client: &Client, args: RevokeArgs) -> CliResult {
     Ok(())
 }
 
-fn revocations(client: &Client) -> Api<'_> {
+/// Fails if one of the Revocations denies or suspends this user name.
+pub fn check_not_revoked(revocations: &[Value], name: &str) -> CliResult {
+    if suspensions(revocations).contains_key(name) {
+        return Err(CliError::new(format!("{name} is suspended, because the cluster was restored from a backup"))
+            .hint(format!("first run `copepod user resume {0}` or `copepod user remove {0}`", shell_word(name))));
+    }
+
+    let revocation = revocations.iter().find(|it| it["spec"]["user"] == name && !is_from_restore(it));
+    let Some(revocation) = revocation.map(|it| text(&it["metadata"]["name"])) else { return Ok(()) };
+    Err(CliError::new(format!("the name {name} is denied by revocation/{revocation}")).hint(format!(
+        "choose another name, or run `copepod delete revocation {revocation}`, which lifts it for old credentials too"
+    )))
+}
+
+pub fn revocations(client: &Client) -> Api<'_> {
     client.custom_api(["copepod.io", "v1", "Revocation", "revocations"], None)
 }
 

@@ -2,11 +2,12 @@
 
 mod access_end;
 mod pod_security;
+mod suspension;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use copepod_api::{Timestamp, time::rfc3339, transactions::APPLY_PATH, validation::names};
+use copepod_api::{Timestamp, suspensions::suspensions, time::rfc3339, transactions::APPLY_PATH, validation::names};
 use copepod_identity::{UserInvitation, UserToken};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use serde_json::{Value, json};
@@ -57,6 +58,12 @@ pub enum UserCommand {
     /// List users with their roles, devices and last use
     #[command(after_help = "Examples:\n  copepod user list")]
     List,
+    /// Resume users after a restore of the cluster state
+    ///
+    /// A restore suspends all users, because any of them may have been removed after the backup. They return with the
+    /// roles and devices that `copepod user list` shows.
+    #[command(after_help = "Examples:\n  copepod user resume developer ci\n  copepod user resume --all")]
+    Resume(suspension::ResumeArgs),
     /// Remove a user or device and close its open connections
     #[command(
         after_help = "Examples:\n  copepod user remove developer\n  copepod user remove developer --id 3fa85f6457"
@@ -109,7 +116,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
         UserCommand::Add(user) => add(client, user, namespace).await,
         UserCommand::Invite { name: Some(name), credential, security, .. } => {
             let stored = users(client).get(&name).await??;
-            check_not_revoked(client, &name).await?;
+            revoke::check_not_revoked(&revoke::existing(client).await?, &name)?;
             check_not_ended(&name, &stored)?;
             let mut known = credentials(&stored).filter_map(|(_, it)| it["namespace"].as_str());
             let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
@@ -136,6 +143,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
             print_invitation(client, None)
         }
         UserCommand::List => list_users(client).await,
+        UserCommand::Resume(args) => suspension::resume(client, args).await,
         UserCommand::Remove { name, id: Some(id) } => {
             if users(client).get(&name).await??["spec"]["credentials"][&id].is_null() {
                 return Err(
@@ -169,15 +177,6 @@ fn check_not_ended(name: &str, user: &Value) -> CliResult {
         )),
         false => Ok(()),
     }
-}
-
-async fn check_not_revoked(client: &Client, name: &str) -> CliResult {
-    let revocations = revoke::existing(client).await?;
-    let Some(revocation) = revocations.iter().find(|it| it["spec"]["user"] == name) else { return Ok(()) };
-    let revocation = text(&revocation["metadata"]["name"]);
-    Err(CliError::new(format!("the name {name} is denied by revocation/{revocation}")).hint(format!(
-        "choose another name, or run `copepod delete revocation {revocation}`, which lifts it for old credentials too"
-    )))
 }
 
 /// An entry of a transaction.
@@ -277,7 +276,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     if !roles.is_empty() && namespace.is_some() == all_namespaces {
         return Err(CliError::new("--role needs either --namespace or --all-namespaces"));
     }
-    check_not_revoked(client, &name).await?;
+    revoke::check_not_revoked(&revoke::existing(client).await?, &name)?;
     let stored = if_found(users(client).get(&name).await?)?;
     if until.is_none() {
         check_not_ended(&name, stored.as_ref().unwrap_or(&Value::Null))?;
@@ -368,6 +367,7 @@ fn roles_of(bindings: &[Value], user: &str, groups: &Value) -> String {
 async fn list_users(client: &Client) -> CliResult {
     let (users, bindings) = (users(client).all().await?, bindings(client).await?);
     let revocations = revoke::existing(client).await?;
+    let suspended = suspensions(&revocations);
     let mut rows = vec![["NAME", "GROUPS", "ROLES", "DEVICE", "ID", "LAST USED", "EXPIRES"].map(str::to_owned)];
     let or_never = |at: &Value| if at.is_string() { time(at) } else { "never".to_owned() };
     for user in &users {
@@ -380,6 +380,7 @@ async fn list_users(client: &Client) -> CliResult {
             let device = if credential["invitation"] == true { "<invited>" } else { text(&credential["device"]) };
             let ends = [credential, &user["spec"]].map(|it| text(&it["expires"]).parse::<Timestamp>().ok());
             let expires = match ends.into_iter().flatten().min() {
+                _ if suspended.contains_key(name) => "suspended".to_owned(),
                 _ if is_revoked => "revoked".to_owned(),
                 Some(end) if end <= Timestamp::now() => "expired".to_owned(),
                 Some(end) => rfc3339(end),
@@ -391,10 +392,15 @@ async fn list_users(client: &Client) -> CliResult {
             );
         }
         if credentials(user).next().is_none() {
-            rows.push([name, groups, &roles, "<none>", "-", "-", "-"].map(str::to_owned));
+            let expires = if suspended.contains_key(name) { "suspended" } else { "-" };
+            rows.push([name, groups, &roles, "<none>", "-", "-", expires].map(str::to_owned));
         }
     }
+    rows.extend(suspension::rows_of_others(&revocations, &users, &bindings));
     print_table(&rows);
+    if !suspended.is_empty() {
+        eprintln!("note: a restore has suspended users; resume them with `copepod user resume NAME…` or `--all`");
+    }
 
     for user in &users {
         let name = text(&user["metadata"]["name"]);
@@ -427,6 +433,7 @@ async fn remove(client: &Client, name: &str) -> CliResult {
             }
         }
     }
+    steps.extend(suspensions(&revoke::existing(client).await?).remove(name).map(suspension::deletion));
     commit(client, steps, "user remove").await?;
     println!("user {name} removed; the workloads and ServiceAccount tokens that they created remain");
     for binding in left {

@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use copepod_api::{
-    backups::{RepositoryAccess, RepositoryAccessChanges, S3_SCHEME, S3AddressingStyle, S3Credentials},
+    backups::{
+        PASSWORD_ADVICE, PASSWORD_NEEDED, RepositoryAccess, RepositoryAccessChanges, S3_SCHEME, S3AddressingStyle,
+        S3Credentials,
+    },
     shell_word,
 };
 
@@ -16,8 +19,7 @@ use crate::{
 #[derive(Args, Default)]
 #[command(next_help_heading = "Repositories")]
 pub struct RepositoryArgs {
-    /// Read the password of the repository or backup file from the first line of this file. S3 repositories require a
-    /// password
+    /// Read the password of the repository or backup file from the first line of this file
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// URL of the S3 endpoint. Credentials are read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN
@@ -37,6 +39,10 @@ pub struct RepositoryArgs {
 }
 
 impl RepositoryArgs {
+    pub fn has_password(&self) -> bool {
+        self.password_file.is_some()
+    }
+
     pub fn password(&self) -> CliResult<Option<String>> {
         let password = self.password_file.as_deref().map(read).transpose()?;
         let password = password.map(|text| text.lines().next().unwrap_or_default().to_owned());
@@ -104,6 +110,7 @@ impl RepositoryArgs {
         let max_attempts = variable("AWS_MAX_ATTEMPTS").map(|text| text.parse().context("invalid AWS_MAX_ATTEMPTS"));
         Ok(RepositoryAccessChanges {
             password: None,
+            no_password: false,
             endpoint: setting(&self.s3_endpoint, ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]),
             region: setting(&self.s3_region, ["AWS_REGION", "AWS_DEFAULT_REGION"]),
             credentials,
@@ -112,6 +119,11 @@ impl RepositoryArgs {
             max_attempts: max_attempts.transpose()?,
         })
     }
+}
+
+/// Returns the refusal of a new backup file, repository or schedule that has neither a password nor `--no-password`.
+pub fn password_needed() -> CliError {
+    CliError::new(PASSWORD_NEEDED).hint(PASSWORD_ADVICE)
 }
 
 /// Looks up a variable.

@@ -2,8 +2,8 @@
 
 use clap::Args;
 use copepod_api::backups::{
-    BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, RepositoryAccessChanges, S3_SCHEME,
-    SCHEDULE_CHECK_PATH, ScheduleProposal,
+    BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, NO_PASSWORD_ANNOTATION,
+    RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
     host_data::{HOST_PATHS_ANNOTATION, saves_host_paths},
 };
 use copepod_api::hazards::{Hazard, HazardKind};
@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    repository::{RepositoryArgs, process_environment},
+    repository::{RepositoryArgs, password_needed, process_environment},
     schedule_spec::{ScheduleSpecArgs, tiers},
 };
 use crate::{
@@ -37,6 +37,9 @@ pub struct ScheduleArgs {
     /// Accept that the retention deletes existing backups (the hazard deletes-backups)
     #[arg(long)]
     yes: bool,
+    /// Do not encrypt the backups. A new schedule or destination needs either this flag or --password-file
+    #[arg(long, conflicts_with = "password_file")]
+    no_password: bool,
     #[command(flatten)]
     repository: RepositoryArgs,
 }
@@ -49,7 +52,7 @@ enum ProposalAnswer {
 }
 
 pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
-    let ScheduleArgs { name, spec: flags, yes, repository } = wanted;
+    let ScheduleArgs { name, spec: flags, yes, no_password, repository } = wanted;
     let namespace = global.namespace.as_deref();
     let client = connect(global).await?;
 
@@ -58,8 +61,12 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         Some(stored) => flags.update(stored, namespace)?,
         None => flags.create(namespace)?,
     };
+    if stored.is_none() && !no_password && !repository.has_password() {
+        return Err(password_needed());
+    }
     let has_destination = flags.destination.is_some();
     let access = access_changes(&repository, &spec.destination, has_destination)?;
+    let access = RepositoryAccessChanges { no_password, ..access };
     if access.credentials.as_ref().is_some_and(|credentials| credentials.session_token.is_some()) {
         return Err(CliError::new("AWS_SESSION_TOKEN expires, usually within hours, and a schedule cannot renew it")
             .hint("no schedule was changed; export long-term credentials, and unset that variable"));
@@ -207,6 +214,11 @@ async fn store(
         let mut schedule = conditional_patch(name, &spec, stored.as_ref(), expected)?;
         if let Some(saves) = host_paths.or_else(|| saves_host_paths(stored.as_ref()?)) {
             set_field(&mut schedule, ["metadata", "annotations", HOST_PATHS_ANNOTATION], json!(saves.to_string()));
+        }
+        let was_chosen =
+            stored.as_ref().is_some_and(|it| it["metadata"]["annotations"][NO_PASSWORD_ANNOTATION].is_string());
+        if proposal.access.no_password || was_chosen && proposal.access.password.is_none() {
+            set_field(&mut schedule, ["metadata", "annotations", NO_PASSWORD_ANNOTATION], json!("true"));
         }
         match schedules(client).patch(name, &params, &Patch::Apply(&schedule)).await? {
             Ok(written) => return Ok(written),
