@@ -32,6 +32,7 @@ pub enum HazardKind {
     Downtime,
     StrandsData,
     LosesWrites,
+    ReplacesContent,
     InconsistentData,
     StillRuns,
     DropsInput,
