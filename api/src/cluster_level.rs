@@ -96,6 +96,8 @@ pub enum Gate {
     ConfinedGrants,
     /// A server token admits one machine. A leader of 0.5.0 admits any number, so clients warn.
     SingleUseServerTokens,
+    /// Compose projects admit only their namespace and networks. An agent of 0.5.0 would ignore the mark.
+    IsolatedProjects,
     /// Backups save the host paths of Compose services. Servers and agents of 0.5.0 cannot read such a request.
     HostPathBackups,
     /// A schedule can write to S3 without a password. A leader of 0.5.0 would refuse to take its backups.
@@ -109,6 +111,7 @@ impl Gate {
         Gate::SingleUseServerTokens,
         Gate::OptionalAcmeContact,
         Gate::LongerGracePeriod,
+        Gate::IsolatedProjects,
         Gate::PrivatePorts,
         Gate::ImpliedCapabilities,
         Gate::ReviewedDeletions,
@@ -124,6 +127,7 @@ impl Gate {
             Gate::UnencryptedBuckets => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),
+            Gate::IsolatedProjects => ClusterLevel(6),
             Gate::OptionalAcmeContact => ClusterLevel(6),
             Gate::ConfinedGrants | Gate::SingleUseServerTokens => ClusterLevel(6),
             Gate::HeldWriters | Gate::ImpliedCapabilities | Gate::ReviewedDeletions | Gate::ReviewedMounts => {

@@ -3,6 +3,7 @@
 pub mod copies;
 pub mod file_transfer;
 pub mod gpus;
+pub mod isolation;
 pub mod lifecycle;
 pub mod machine;
 pub mod networks;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::object::string_map::Labels;
+
 /// Followed by a network's name, this labels the pods in the network, and the confined namespaces that may join it.
 pub const NETWORK_LABEL_PREFIX: &str = "network.compose.copepod.io/";
 
@@ -82,6 +84,11 @@ pub const BINDING_LEVEL_ANNOTATION: &str = "copepod.io/pod-security";
 /// Returns whether a namespace with these labels may join a network. A confined one needs the network's label,
 /// because its team could otherwise answer for the names that other teams look up.
 pub fn may_join(namespace_labels: &serde_json::Value, membership: &NetworkMembership) -> bool {
-    let is_confined = namespace_labels.get(ENFORCED_LEVEL_LABEL).is_some_and(|level| level != "privileged");
-    !is_confined || namespace_labels.get(membership.label()).is_some_and(|value| value == "true")
+    may_join_network(namespace_labels, &membership.network)
+}
+
+/// Does the same for the name of a network.
+pub fn may_join_network(namespace_labels: &impl Labels, network: &str) -> bool {
+    let is_confined = namespace_labels.value(ENFORCED_LEVEL_LABEL).is_some_and(|level| level != "privileged");
+    !is_confined || namespace_labels.value(&format!("{NETWORK_LABEL_PREFIX}{network}")) == Some("true")
 }

@@ -95,6 +95,12 @@ impl Labels for BTreeMap<String, String> {
     }
 }
 
+impl Labels for serde_json::Value {
+    fn value(&self, name: &str) -> Option<&str> {
+        self.get(name)?.as_str()
+    }
+}
+
 impl From<&BTreeMap<String, String>> for StringMap {
     fn from(map: &BTreeMap<String, String>) -> StringMap {
         StringMap::pack(map.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into())).collect())
