@@ -106,7 +106,8 @@ def start(lab: Lab, work: Path, activity: Activity) -> None:
     (work / "backups").mkdir()
     lab.run("rollout", "status", "deployment/writing")
     retention = ("--keep=3", "--keep-hourly=0", "--keep-daily=0", "--keep-weekly=0")
-    lab.run("backup", "schedule", "soak", f"{work}/backups/", "--cron=*/5 * * * *", "--volumes=all", *retention)
+    repository = (f"{work}/backups/", "--no-password")
+    lab.run("backup", "schedule", "soak", *repository, "--cron=*/5 * * * *", "--volumes=all", *retention)
     nodes = itertools.cycle(address for name, address in lab.addresses().items() if name.startswith("n"))
     numbers = itertools.count()
 

@@ -164,7 +164,7 @@ runs alerts unsilence "$(grep -owE '[0-9a-f]{6}' said | head -n 1)"
 # Backups. The servers and the laptop share the repository's directory.
 echo first-password > old-password
 echo second-password > new-password
-runs backup saved/
+runs backup saved/ --no-password
 has_said "2 of 2 volumes"
 runs restore saved/ --volumes metadata.name=notes-data -n default --to-namespace team --node m2
 runs backup schedule yearly "$work/scheduled/" --cron '0 3 1 1 *' --password-file old-password
@@ -224,6 +224,7 @@ runs user invite grace -n team
 runs login "$(grep -o 'copepod\.[^ ]*' said | head -n 1)" --kubeconfig grace.kubeconfig
 runs get configmap/colours -n team --kubeconfig grace.kubeconfig
 runs user list
+runs user resume --all
 has_said grace
 runs user remove grace
 runs revoke --user oidc:lin@example.org

@@ -289,7 +289,7 @@ class Scene:
 
     def back_up(self, seconds: float | None = None) -> bool:
         began = time.time()
-        outcome = self.admin("backup", self.repository, "--volumes", "all", seconds=seconds)
+        outcome = self.admin("backup", self.repository, "--volumes", "all", "--no-password", seconds=seconds)
         if outcome.ok:
             self.backed_up = began
             self.history.manual_backups.append(Copy(began, time.time()))

@@ -143,7 +143,7 @@ def set_up(scene: Scene) -> None:
         timeout,
     )
     wait_for("a backup", scene.back_up, timeout)
-    must("backup", "schedule", "minutely", scene.repository, "--cron", "* * * * *", "--volumes", "all")
+    must("backup", "schedule", "minutely", scene.repository, "--cron", "* * * * *", "--volumes", "all", "--no-password")
     wait_for("a scheduled backup", lambda: bool(backups(scene)), timeout)
     # On a busy machine, a scheduled backup may take any time.
     if scene.slowness == 1:

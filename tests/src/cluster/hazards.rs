@@ -129,7 +129,7 @@ const WORKLOAD_CASES: &[HazardCase] = &[
             scene.deploy_on_spare_node();
             scene.ok("annotate pvc shop-data copepod.io/standby=1h -n running");
             scene.cluster.until("n1 has a standby", || scene.ok("get pvc -n running").contains("n1 ("));
-            scene.ok("backup $LAB/running/ --volumes all -n running");
+            scene.ok("backup $LAB/running/ --volumes all -n running --no-password");
             crash(scene.cluster, "n2");
             scene.cluster.until("n2 is silent", || scene.ok("get node n2").contains("NotReady"));
 
@@ -180,14 +180,14 @@ const CLUSTER_CASES: &[HazardCase] = &[
     HazardCase {
         namespace: "expired",
         prepare: |scene| {
-            scene.ok("backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --keep 0");
+            scene.ok("backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --keep 0 --no-password");
             // The default retention keeps 14, and one each for another hour, day and week.
             for _ in 0..18 {
                 scene.ok("backup run nightly");
             }
             scene.ok("delete backupschedule nightly");
         },
-        command: "backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly",
+        command: "backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --no-password",
         ids: &["deletes-backups:nightly"],
         guarded: "backupschedules",
         is_repeatable: true,
@@ -195,7 +195,7 @@ const CLUSTER_CASES: &[HazardCase] = &[
     HazardCase {
         namespace: "doubled",
         prepare: |scene| {
-            scene.ok("backup $LAB/doubled/ --volumes none");
+            scene.ok("backup $LAB/doubled/ --volumes none --no-password");
             scene.ok("restore $LAB/doubled/ --data-dir rehearsal --name spare --advertise 127.0.0.1:9 --rehearsal");
         },
         command: "restore $LAB/doubled/ --data-dir copy --name spare --advertise 127.0.0.1:9 --yes",
@@ -207,7 +207,7 @@ const CLUSTER_CASES: &[HazardCase] = &[
         namespace: "forked",
         prepare: |scene| {
             scene.deploy(DATABASE);
-            scene.ok("backup $LAB/forked/ --volumes all");
+            scene.ok("backup $LAB/forked/ --volumes all --no-password");
             scene.restore_server("$LAB/forked/");
             scene.cluster.until("the copy takes a backup", || scene.try_run("backup $LAB/forked/ --volumes all").0);
         },

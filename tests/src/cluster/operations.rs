@@ -35,7 +35,7 @@ use nix::{
 
 use super::{
     faults::writers::Writers,
-    harness::{LAB, LabCluster, hello_manifest, string},
+    harness::{LAB, LabCluster, hello_manifest, string, text},
 };
 
 #[test]
@@ -45,9 +45,20 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
     cluster.apply(&hello_manifest(3, "hello"));
     cluster.until_ready("hello", 3);
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: kept}, data: {a: b}}");
+    let [ada, bob] = ["ada", "bob"].map(|name| {
+        let kubeconfig = format!("{}/{name}.kubeconfig", cluster.directory().display());
+        cluster.ok(&["user", "add", name, "--role", "cluster-admin", "-A", "--kubeconfig-out", &kubeconfig]);
+        kubeconfig
+    });
     let file = cluster.directory().join("cluster.backup");
     let path = file.display().to_string();
-    cluster.ok(&["backup", &path, "--volumes", "none"]);
+    let repository = format!("{}/repository/", cluster.directory().display());
+    for destination in [&[path.as_str()][..], &["-"], &[&repository], &["schedule", "nightly", &repository]] {
+        let refusal = cluster.fails(&[&["backup"][..], destination].concat());
+        assert!(refusal.contains("needs a password") && refusal.contains("--no-password"), "{refusal}");
+    }
+    assert!(!file.exists() && !Path::new(&repository).exists());
+    cluster.ok(&["backup", &path, "--volumes", "none", "--no-password"]);
     assert_eq!(fs::metadata(&file).expect("a backup").permissions().mode() & 0o777, 0o600);
     let told = cluster.ok(&["backup", "verify", &path]);
     assert!(told.contains("objects of cluster") && told.contains("all well"), "{told}");
@@ -69,17 +80,32 @@ fn a_cluster_is_destroyed_and_comes_back_from_its_backup() {
     let first = endpoint(&cluster, "s1");
     let founder = ["--data-dir", &directory(&cluster, "s1"), "--name", "s1", "--advertise", &first];
     let told = cluster.ok(&[&["restore", &path][..], &founder].concat());
-    assert!(told.contains("start it:"), "{told}");
+    assert!(told.contains("start it:") && told.contains("suspended:     ada, bob\n"), "{told}");
     cluster.ok(&["up", "--servers", "3", "--nodes", "2"]);
     cluster.until_ready("hello", 3);
     assert_eq!(pod_uids(&cluster), before.0, "the same pods");
     assert_eq!(running(&cluster), before.1, "the same processes");
     assert!(revision(&cluster) > before.2, "revisions go on");
     assert!(cluster.get(&["configmap", "later"]).is_null(), "it was written after the backup");
-    let names = cluster.ok(&["get", "configmaps", "--kubeconfig", &kubeconfig.display().to_string()]);
-    assert!(names.contains("kept"), "{names}");
+    let refusal = cluster.fails(&["get", "configmaps", "--kubeconfig", &kubeconfig.display().to_string()]);
+    assert!(refusal.contains("was revoked when the cluster was restored"), "{refusal}");
+    only_resumed_users_return(&cluster, &ada, &bob);
     cluster.ok(&["scale", "deployment/hello", "--replicas", "4"]);
     cluster.until_ready("hello", 4);
+}
+
+fn only_resumed_users_return(cluster: &LabCluster, ada: &str, bob: &str) {
+    let read = |kubeconfig: &str| text(&cluster.try_run(&["get", "configmaps", "--kubeconfig", kubeconfig]));
+    assert!(read(ada).contains("copepod user resume ada"), "{}", read(ada));
+    assert_eq!(cluster.ok(&["user", "list"]).lines().filter(|row| row.ends_with("suspended")).count(), 2);
+    cluster.until("status lists them", || text(&cluster.try_run(&["status"])).contains("has suspended ada, bob"));
+
+    cluster.ok(&["user", "resume", "ada"]);
+    cluster.until("ada is back", || read(ada).contains("kept"));
+    assert!(read(bob).contains("bob is suspended"), "{}", read(bob));
+
+    cluster.ok(&["user", "remove", "bob"]);
+    assert!(!cluster.ok(&["get", "revocations"]).contains("suspended-"));
 }
 
 fn refuses_what_is_damaged(cluster: &LabCluster, file: &Path) {

@@ -251,7 +251,10 @@ fn restore_the_backups(commit: &str, directory: &Path, address: &str, check: imp
         let objects = fs::read_to_string(directory.join(format!("files{n}/.objects/default.yaml"))).expect("read");
         assert!(objects.contains("kind: StatefulSet"), "{objects}");
         copepod(format!("restore {backup} --data-dir restored{n} --name s1 --advertise {address}"));
-        check(&Server::start(&directory.join(format!("restored{n}")), address));
+        let server = Server::start(&directory.join(format!("restored{n}")), address);
+        assert_is_converted(&server, commit);
+        server.ok("user resume --all");
+        check(&server);
     }
 }
 

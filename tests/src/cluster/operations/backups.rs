@@ -68,8 +68,8 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
         (0..300_000_u64).flat_map(|row| row.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect();
     fs::write(volume(&cluster, &node).join("table"), &table).expect("written");
     let [repository, stream] = ["backups/", "stream"].map(|name| cluster.directory().join(name).display().to_string());
-    cluster.ok(&["backup", &stream, "--volumes", "app=db"]);
-    cluster.ok(&["backup", "schedule", "often", &repository]);
+    cluster.ok(&["backup", &stream, "--volumes", "app=db", "--no-password"]);
+    cluster.ok(&["backup", "schedule", "often", &repository, "--no-password"]);
     let condition = || cluster.get(&["backupschedule", "often"])["status"]["conditions"][0].clone();
     cluster.until("the first backup is taken at once", || condition()["status"] == "True");
     let second = text(&cluster.try_run(&["backup", &repository, "--volumes", "all"]));
@@ -130,7 +130,15 @@ fn servers_and_volumes_are_lost_and_come_back_from_a_repository() {
 
     assert!(cluster.fails(&["backup", "schedule", "often", "--keep", "3"]).contains("edited directly"));
 
-    let schedule = ["backup", "schedule", "often", &format!("{}/backups/", elsewhere.display()), "--cron", "@yearly"];
+    let schedule = [
+        "backup",
+        "schedule",
+        "often",
+        &format!("{}/backups/", elsewhere.display()),
+        "--cron",
+        "@yearly",
+        "--no-password",
+    ];
     cluster.ok(&schedule);
     cluster.until("the schedule works again", || condition()["reason"] == "Completed");
 
@@ -159,7 +167,7 @@ fn the_hook_of_one_team_holds_up_no_other_schedule_and_its_output_stays_in_its_n
     };
     let schedule = |name: &str, flags: &[&str]| {
         let repository = format!("{}/{name}/", cluster.directory().display());
-        cluster.ok(&[&["backup", "schedule", name, &repository, "--cron", "@yearly"], flags].concat());
+        cluster.ok(&[&["backup", "schedule", name, &repository, "--cron", "@yearly", "--no-password"], flags].concat());
     };
     hook("echo pass$((1+1))word; exit 3");
     schedule("failing", &[]);
@@ -196,7 +204,17 @@ fn a_scheduled_backup_is_retried_if_the_node_disconnects_during_it() {
     let annotation = format!("pre.hook.backup.velero.io/command={hook}");
     assert!(cluster.try_kubectl(&["annotate", "pod", "db-0", &annotation]).status.success());
     let (repository, started) = (cluster.directory().join("backups/"), volume(&cluster, "n1").join("hook"));
-    cluster.ok(&["backup", "schedule", "rare", &repository.to_string_lossy(), "--volumes", "all", "--cron", "@yearly"]);
+    cluster.ok(&[
+        "backup",
+        "schedule",
+        "rare",
+        &repository.to_string_lossy(),
+        "--volumes",
+        "all",
+        "--cron",
+        "@yearly",
+        "--no-password",
+    ]);
     cluster.until("the hook runs", || started.exists());
     crash(&cluster, "n1");
     cluster.until("a retry is announced", || reports(&cluster, "rare", "BackupIncomplete", "retrying by"));
@@ -215,7 +233,7 @@ fn a_pvc_name_from_two_namespaces_can_be_restored_to_a_directory() {
         cluster.ok(&["exec", "-n", namespace, "db-0", "--", "touch", &format!("/data/{namespace}")]);
     }
     let backup = path("both.backup");
-    cluster.ok(&["backup", &backup, "--volumes", "all"]);
+    cluster.ok(&["backup", &backup, "--volumes", "all", "--no-password"]);
 
     let selector = "metadata.name=data-db-0";
     assert!(cluster.fails(&["restore", &backup, "--volumes", selector]).contains("is ambiguous"));
@@ -268,8 +286,8 @@ fn is_for_administrators(cluster: &LabCluster, repository: &str) {
 
     cluster.kubectl("create rolebinding own --clusterrole=cluster-admin --serviceaccount=default:default");
     let other = format!("{}/by-account/", cluster.directory().display());
-    let back_up = [&["backup", &other, "--volumes", "all"][..], &account].concat();
-    let schedule = [&["backup", "schedule", "own", &other][..], &account].concat();
+    let back_up = [&["backup", &other, "--volumes", "all", "--no-password"][..], &account].concat();
+    let schedule = [&["backup", "schedule", "own", &other, "--no-password"][..], &account].concat();
     for words in [&restore, &back_up, &schedule] {
         assert!(cluster.fails(words).contains("needs the role cluster-admin"), "{words:?}");
     }

@@ -152,7 +152,7 @@ fn databases_under_load_come_back_sound_from_every_file_system() {
         for round in 0..n_rounds {
             let name = if (place + round) % 5 == 1 { "file".to_owned() } else { format!("{kind}-repository/") };
             let backup = cluster.directory().join(name).display().to_string();
-            let output = cluster.try_run(&["backup", &backup, "--volumes", "all"]);
+            let output = cluster.try_run(&["backup", &backup, "--volumes", "all", "--no-password"]);
             let said = text(&output);
             let pauses: Vec<&str> =
                 said.lines().filter(|it| it.contains("crash-consistent: pods were paused")).collect();
@@ -225,8 +225,8 @@ impl HookedPod<'_> {
         outcome
     }
 
-    fn arguments(&self) -> [&str; 4] {
-        ["backup", &self.repository, "--volumes", "all"]
+    fn arguments(&self) -> [&str; 5] {
+        ["backup", &self.repository, "--volumes", "all", "--no-password"]
     }
 
     fn begin_backup(&self) -> Child {
@@ -296,7 +296,7 @@ fn hooks_run_in_pairs_and_no_pod_stays_frozen_whoever_is_killed() {
     // An incomplete backup replaces no earlier file.
     let file = cluster.directory().join("file").display().to_string();
     fs::write(&file, "earlier").expect("written");
-    let said = pod.with_file("pre-fails", || cluster.fails(&["backup", &file, "--volumes", "all"]));
+    let said = pod.with_file("pre-fails", || cluster.fails(&["backup", &file, "--volumes", "all", "--no-password"]));
     assert!(said.contains(&format!("{file}.incomplete: the state and 0 of 2 volumes")), "{said}");
     assert_eq!(fs::read_to_string(&file).expect("read"), "earlier");
     pod.until_hooks_ran("pre\npost\n");

@@ -17,7 +17,7 @@ fn volumes_stay_together_without_their_workload() {
     cluster.apply(&database());
     cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
     cluster.ok(&["exec", "-n", "shop", "db-0", "--", "touch", "/data/rows", "/wal/log"]);
-    cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", &repository, "--volumes", "all", "--no-password"]);
 
     let restore = format!("restore {repository} -n shop --volumes all");
     let skipped = run(&restore);
@@ -49,7 +49,7 @@ fn volumes_stay_together_without_their_workload() {
         text(&run(&format!("volume adopt {volume} --dry-run"))).contains("of PVC wal-db-0")
     });
 
-    cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", &repository, "--volumes", "all", "--no-password"]);
     let extracted =
         run(&format!("restore {repository} --volumes all --to-directory {}/all", cluster.directory().display()));
     let said = text(&extracted);
@@ -71,7 +71,7 @@ fn copies_that_two_restores_have_replaced_are_adopted_together() {
     cluster.apply(&database());
     cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
     run("exec -n shop db-0 -- touch /data/rows /wal/log");
-    run(&format!("backup {repository} --volumes all"));
+    run(&format!("backup {repository} --volumes all --no-password"));
     run("exec -n shop db-0 -- touch /data/original /wal/original");
     for selector in ["metadata.name=data-db-0", "all"] {
         run(&format!("restore {repository} -n shop --volumes {selector} --overwrite --in-use --yes"));
@@ -99,7 +99,7 @@ fn copies_that_two_restores_have_replaced_are_adopted_together() {
 fn the_advice_brings_back_pvcs_that_were_deleted_at_different_times() {
     let cluster = LabCluster::up(1, 1);
     let repository = cluster.directory().join("backups/").display().to_string();
-    let back_up = || cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    let back_up = || cluster.ok(&["backup", &repository, "--volumes", "all", "--no-password"]);
     cluster.kubectl("create namespace shop");
     cluster.apply(&database());
     cluster.kubectl("-n shop rollout status statefulset/db --timeout=120s");
@@ -169,7 +169,7 @@ fn each_object_returns_to_its_project() {
         fs::create_dir_all(path(&format!("{name}/.git"))).unwrap();
         fs::write(path(&format!("{name}/config.yaml")), config.to_string()).unwrap();
         apply(name);
-        cluster.ok(&["backup", &path(&format!("{name}.backup")), "--volumes", "none"]);
+        cluster.ok(&["backup", &path(&format!("{name}.backup")), "--volumes", "none", "--no-password"]);
     }
     let before = owners();
 

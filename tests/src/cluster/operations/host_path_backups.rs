@@ -46,8 +46,8 @@ fn host_paths_are_restored_to_a_directory_in_place_and_on_another_node() {
     };
     write("saved");
     let backup = path("full.backup");
-    cluster.ok(&["backup", &backup]);
-    let refusal = cluster.fails(&["backup", &backup, "--volumes", "none"]);
+    cluster.ok(&["backup", &backup, "--no-password"]);
+    let refusal = cluster.fails(&["backup", &backup, "--volumes", "none", "--no-password"]);
     assert!(refusal.contains(&format!("--accept deletes-backups:{backup}")), "{refusal}");
 
     cluster.ok(&["restore", &backup, "--volumes", "all", "--to-directory", &path("out")]);
@@ -66,7 +66,7 @@ fn host_paths_are_restored_to_a_directory_in_place_and_on_another_node() {
 
     // The nodes of a lab share one file system.
     let repository = path("backups/");
-    cluster.ok(&["backup", &repository]);
+    cluster.ok(&["backup", &repository, "--no-password"]);
     let node = string(&cluster.items(&["pods"])[0]["spec"]["nodeName"]);
     cluster.ok(&["lab", "stop", &node]);
     fs::remove_dir_all(path("host")).unwrap();

@@ -74,17 +74,23 @@ fn a_rehearsal_has_the_data_and_cannot_reach_the_outside() {
     assert!(cluster.ok(&["server", "list"]).contains("this cluster is a rehearsal"));
 
     let own = cluster.directory().join("of-rehearsal/").display().to_string();
-    cluster.ok(&["backup", &own, "--volumes", "all"]);
+    cluster.ok(&["backup", &own, "--volumes", "all", "--no-password"]);
     assert!(cluster.fails(&["restore", &own, "--check"]).contains("a backup of a rehearsal"));
     cluster.ok(&["restore", &own, "--check", "--rehearsal"]);
     fs::remove_dir_all(&outside).expect("removed");
 }
 
 fn schedule_and_change(cluster: &LabCluster, repository: &str) {
-    let (said, created) = schedule(cluster, &[repository, "--cron", "@yearly", "--keep", "5"]);
+    let (said, created) = schedule(cluster, &[repository, "--cron", "@yearly", "--keep", "5", "--no-password"]);
     assert!(said.contains("does not count as protection"), "{said}");
     assert_eq!(created["status"]["conditions"][1]["reason"], "SameMachine");
     assert!(cluster.ok(&["why", "pvc/data-db-0"]).contains("on the same machine"));
+
+    // Version 0.5.0 recorded no choice about the password.
+    let is_reported = || text(&cluster.try_run(&["status"])).contains("its backups are not encrypted");
+    assert!(!is_reported());
+    cluster.ok(&["annotate", "backupschedule/nightly", "copepod.io/no-password-"]);
+    cluster.until("status reports the missing password", is_reported);
 
     let first = string(&created["status"]["lastBackup"]);
     let (_, changed) = schedule(cluster, &["--keep=1", "--keep-hourly=0", "--keep-daily=0", "--keep-weekly=0"]);

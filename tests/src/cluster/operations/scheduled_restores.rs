@@ -60,7 +60,7 @@ fn a_team_restores_its_own_backups_by_time_and_by_path() {
 
     fs::write(&orders, "good").unwrap();
     let repository = cluster.directory().join("backups/").display().to_string();
-    cluster.ok(&["backup", "schedule", "nightly", &repository]);
+    cluster.ok(&["backup", "schedule", "nightly", &repository, "--no-password"]);
     let status = || cluster.get(&["backupschedule", "nightly"])["status"].clone();
     cluster.until("the first backup is taken", || status()["lastBackup"].is_string());
     let id = string(&status()["lastBackup"]);

@@ -148,7 +148,7 @@ fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
         release(&machine, &format!("v{step}"), 1 << 20);
         grow_database(&machine, percent);
         if step % 3 == 1 {
-            machine.ok(&["backup", "backups/", "--volumes", "all"]);
+            machine.ok(&["backup", "backups/", "--volumes", "all", "--no-password"]);
         }
     }
 
@@ -252,7 +252,7 @@ fn a_volume_that_has_filled_its_disk_is_restored_by_discarding_its_files() {
     machine.apply("shop/compose.yaml", &project.to_string(), &["--wait"]);
     let in_db = |script: &str| machine.try_run(&["exec", "deployment/db", "--", "sh", "-c", script]);
     assert!(in_db("echo monday > /data/rows").status.success());
-    machine.ok(&["backup", "backups/", "--volumes", "all"]);
+    machine.ok(&["backup", "backups/", "--volumes", "all", "--no-password"]);
 
     in_db("echo friday > /data/rows; cat /dev/zero > /data/junk");
     machine.ok(&["scale", "deployment/db", "--replicas", "0"]);

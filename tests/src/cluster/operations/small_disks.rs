@@ -49,7 +49,7 @@ fn a_busy_database_of_more_than_half_the_disk_gets_a_consistent_backup_and_a_sta
 
     let [repository, restored] =
         ["backups/", "restored"].map(|name| cluster.directory().join(name).display().to_string());
-    let said = text(&cluster.try_run(&["backup", &repository, "--volumes", "all"]));
+    let said = text(&cluster.try_run(&["backup", &repository, "--volumes", "all", "--no-password"]));
     assert!(said.contains("crash-consistent: pods were paused") && said.contains("2 of 2 volumes"), "{said}");
     cluster.ok(&["restore", &repository, "--volumes", "all", "--to-directory", &restored]);
     check_database(&Path::new(&restored).join("default/data/sqlite.db"));
@@ -73,9 +73,9 @@ fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files()
     fs::write(volume.join("table"), &table).expect("written");
 
     let [repository, file] = ["backups/", "file"].map(|name| cluster.directory().join(name).display().to_string());
-    cluster.ok(&["backup", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", &repository, "--volumes", "all", "--no-password"]);
     cluster.kubectl("delete pod app");
-    cluster.ok(&["backup", &file, "--volumes", "all"]);
+    cluster.ok(&["backup", &file, "--volumes", "all", "--no-password"]);
     fs::write(volume.join("newer"), "row").expect("written");
 
     // A check and a restore refuse alike, and change nothing.
@@ -117,7 +117,7 @@ fn a_volume_of_more_than_half_the_disk_is_restored_by_discarding_its_old_files()
 
     let why = |subject: &str| text(&cluster.try_run(&["why", subject]));
     assert!(why("pvc/data").contains("has begun but not finished"), "{}", why("pvc/data"));
-    let refusal = cluster.fails(&["backup", &repository, "--volumes", "all"]);
+    let refusal = cluster.fails(&["backup", &repository, "--volumes", "all", "--no-password"]);
     assert!(refusal.contains("default/data was not saved"), "{refusal}");
     cluster.apply(&pod(&[WAITS], |_| ()));
     cluster.until("the pod waits for the restore", || why("pod/app").contains("has begun but not finished"));

@@ -19,7 +19,7 @@ fn two_commands_recover_the_cluster_from_a_backup_and_a_newer_standby() {
 
     write_row(&first, "saved");
     let repository = format!("{}/backups/", second.directory.display());
-    first.ok(&["backup", &repository, "--volumes", "all"]);
+    first.ok(&["backup", &repository, "--volumes", "all", "--no-password"]);
     write_row(&first, "unsaved");
     let written = Timestamp::now();
     first.until("the standby has both rows", || standby_time(&first) > Some(written));
@@ -28,15 +28,15 @@ fn two_commands_recover_the_cluster_from_a_backup_and_a_newer_standby() {
     let refusal = second.as_root(&format!("! {restore_state} 2>&1"));
     assert!(refusal.contains("is connected to a running server"), "{refusal}");
 
-    // The laptop keeps its credentials, and changes only the address.
-    let kubeconfig = fs::read_to_string(first.directory.join("kubeconfig")).expect("read");
-    fs::write(second.directory.join("kubeconfig"), kubeconfig.replace(&first.address, &second.address))
-        .expect("written");
     drop(first);
     second.until("the node notices the loss", || !second.try_as_root("copepod agent status").status.success());
 
     second.as_root(&restore_state);
     second.as_root(&format!("copepod restore '{repository}' --volumes all --yes"));
+
+    // The restore has revoked the laptop's credentials.
+    let kubeconfig = second.as_root("cat /var/lib/copepod/server/admin.kubeconfig");
+    fs::write(second.directory.join("kubeconfig"), kubeconfig).expect("written");
 
     let read_rows = || second.try_run(&["exec", "db-0", "--", "cat", "/data/rows"]);
     second.until("the database runs again", || read_rows().status.success());

@@ -91,7 +91,7 @@ impl RowLab {
     pub fn back_up(&self, name: &str) -> String {
         let repository = format!("{}/{name}/", self.cluster.directory().display());
         self.cluster.until("a backup is taken", || {
-            self.cluster.try_run(&["backup", &repository, "--volumes", "all"]).status.success()
+            self.cluster.try_run(&["backup", &repository, "--volumes", "all", "--no-password"]).status.success()
         });
         repository
     }
@@ -104,6 +104,9 @@ impl RowLab {
         let (directory, address) = (directory.display().to_string(), endpoint(cluster, "s1"));
         cluster.ok(&["restore", repository, "--data-dir", &directory, "--name", "s1", "--advertise", &address]);
         cluster.ok(&["lab", "heal", "s1"]);
+
+        // The restore has revoked the previous kubeconfig.
+        cluster.kubeconfig();
         cluster.until("the server answers", || cluster.try_run(&["get", "pv"]).status.success());
     }
 

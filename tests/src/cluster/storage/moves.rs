@@ -174,7 +174,7 @@ fn volumes_leave_with_a_drain_and_return_from_a_backup() {
 
     cluster.ok(&["uncordon", from]);
     let (backups, written) = (format!("{}/backups/", cluster.directory().display()), lab.log(to));
-    cluster.ok(&["backup", &backups, "--volumes", "all"]);
+    cluster.ok(&["backup", &backups, "--volumes", "all", "--no-password"]);
     let restore = ["restore", &backups, "--lost-node", to, "--yes"];
     cluster.until("a Ready node is refused", || cluster.fails(&restore[..4]).contains("is Ready"));
     cluster.ok(&["lab", "stop", to]);

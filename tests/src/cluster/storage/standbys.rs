@@ -136,7 +136,7 @@ fn the_newer_of_standby_and_backup_is_taken() {
     lab.write("db", "saved");
     std::thread::sleep(Duration::from_millis(1100));
     let repository = format!("{}/backups/", cluster.directory().display());
-    cluster.ok(&["backup", "schedule", "nightly", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", "schedule", "nightly", &repository, "--volumes", "all", "--no-password"]);
     cluster.until("the schedule has a backup", || {
         cluster.get(&["backupschedule", "nightly"])["status"]["lastSuccessfulTime"].is_string()
     });

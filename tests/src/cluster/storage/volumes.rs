@@ -140,7 +140,7 @@ fn no_advice_promises_a_restart_if_a_volume_is_written_through_its_pod() {
     cluster.until("the pod has written", || driver.disk("db").join("log").exists());
     cluster.ok(&["exec", "app", "--", "touch", "/cache/entry"]);
     let repository = cluster.directory().join("backups/").display().to_string();
-    cluster.ok(&["backup", "schedule", "nightly", &repository, "--volumes", "all"]);
+    cluster.ok(&["backup", "schedule", "nightly", &repository, "--volumes", "all", "--no-password"]);
     cluster.ok(&["backup", "run", "nightly"]);
 
     let refusal = cluster.fails(&["volume", "restore", "cache", "db", "--overwrite"]);
@@ -159,7 +159,7 @@ fn a_lost_node_gives_up_its_volume_when_it_is_out_of_service_and_does_not_touch_
     cluster.apply(&format!("{}{}\n---\n{}", claim("db", |_| ()), pod("a", "n1", "db"), pod("b", "n1", "db")));
     cluster.until("both pods of the node have written", || log().lines().count() == 2);
     let backup = cluster.directory().join("backup").display().to_string();
-    cluster.ok(&["backup", &backup, "--volumes", "all"]);
+    cluster.ok(&["backup", &backup, "--volumes", "all", "--no-password"]);
     let saved = log();
     fs::remove_file(driver.disk("db").join("log")).expect("removed");
     cluster.ok(&["restore", &backup, "--volumes", "all", "--in-use"]);

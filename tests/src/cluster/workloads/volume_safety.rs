@@ -129,7 +129,7 @@ fn a_lost_volume_has_three_ways_out(cluster: &LabCluster, tenant: &str) {
     fs::write(data.join("file"), "precious").expect("written");
     let backups = format!("{}/backups/", cluster.directory().display());
     let only = ["--volumes", "metadata.name=data-a-0"];
-    cluster.ok(&[&["backup", &backups][..], &only].concat());
+    cluster.ok(&[&["backup", &backups, "--no-password"][..], &only].concat());
     let in_pod = |command: &str| cluster.try_run(&["exec", "a-0", "--", "sh", "-c", command]).status.success();
     let lose = || {
         cluster.ok(&["lab", "stop", "n1"]);
