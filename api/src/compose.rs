@@ -8,6 +8,7 @@ pub mod lifecycle;
 pub mod machine;
 pub mod networks;
 pub mod port_scopes;
+pub mod published_ports;
 pub mod tasks;
 pub mod tracked_files;
 

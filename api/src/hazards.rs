@@ -29,6 +29,8 @@ pub enum HazardKind {
     DetachesData,
     SecondWriter,
     OpensSite,
+    OpensPort,
+    ClosesPort,
     Downtime,
     StrandsData,
     LosesWrites,
