@@ -6,7 +6,7 @@ mod tunnel_mode;
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-use copepod_api::{cidr::IpNet, node::ports::NodePortReport};
+use copepod_api::{cidr::IpNet, compose::port_scopes::PortScopes, node::ports::NodePortReport};
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use tokio::sync::watch;
 
@@ -58,6 +58,8 @@ pub struct PodNetworkRequest {
     /// The labels and named ports of the pod, which policies refer to.
     pub object: Arc<Pod>,
     pub host_ports: Vec<HostPort>,
+    /// The scopes that are declared for its host ports.
+    pub port_scopes: PortScopes,
     pub hostname: String,
     /// The content of `/etc/resolv.conf` in its containers.
     pub resolv_conf: String,

@@ -10,6 +10,7 @@ use std::{
 use copepod_api::{
     backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE, host_data::AWAITED_PATHS_ANNOTATION},
     cidr::Ipv4Net,
+    compose::{SERVICE_LABEL, port_scopes::PortScopes},
     node::mesh::NodeMeshInfo,
 };
 use copepod_proto::nodes::SlicePort;
@@ -92,6 +93,17 @@ impl ClusterNetworkState {
     pub fn is_rehearsal(&self) -> bool {
         let annotations = self.namespaces.get(RESTORES_NAMESPACE).and_then(|it| it.metadata.annotations.as_ref());
         annotations.is_some_and(|annotations| annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
+
+    /// Returns the scopes of a pod's host ports, which the Service with the name of its Compose service declares. The error
+    /// is the name of that Service if it does not exist.
+    pub fn host_port_scopes<'a>(&self, pod: &'a Pod) -> Result<PortScopes, &'a str> {
+        let name = pod.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL));
+        let Some((namespace, name)) = pod.metadata.namespace.as_ref().zip(name) else {
+            return Ok(PortScopes::default());
+        };
+        let service = self.services.get(&format!("{namespace}/{name}")).ok_or(name.as_str())?;
+        Ok(PortScopes::of(service))
     }
 
     /// Lists the namespace and the path of each host path that a restored cluster expects from its backup.

@@ -21,6 +21,7 @@ use crate::{
         elements::{DynamicRuleset, host_port_rules, service_rules},
         overlay_guard::node_rules,
         policies::isolation_rules,
+        private_ports::node_address_rules,
         uplink_guard::host_rules,
     },
     refusals,
@@ -56,6 +57,7 @@ pub(crate) struct DataPath {
     /// The other nodes.
     nodes: BTreeMap<Ipv4Net, Ipv4Addr>,
     tunnelled_hosts: BTreeSet<IpAddr>,
+    node_addresses: BTreeSet<IpAddr>,
     /// What is not in `rules`, with the kernel's error. A part is tried again when it changes.
     pub rejected: BTreeMap<DataPathPart, String>,
     /// What has changed since the kernel last accepted the rules.
@@ -66,8 +68,20 @@ pub(crate) struct DataPath {
 impl DataPath {
     pub fn new(layout: FamilyLayout) -> DataPath {
         let (services, isolated, host_ports, policies, nodes, rejected, untried, rules) = Default::default();
-        let tunnelled_hosts = BTreeSet::new();
-        DataPath { layout, services, isolated, host_ports, policies, nodes, tunnelled_hosts, rejected, untried, rules }
+        let (tunnelled_hosts, node_addresses) = Default::default();
+        DataPath {
+            layout,
+            services,
+            isolated,
+            host_ports,
+            policies,
+            nodes,
+            tunnelled_hosts,
+            node_addresses,
+            rejected,
+            untried,
+            rules,
+        }
     }
 
     /// A data path with the same host ports and nodes, and nothing else.
@@ -82,6 +96,7 @@ impl DataPath {
         }
         fresh.set_nodes(&self.nodes);
         fresh.set_tunnelled_hosts(&self.tunnelled_hosts);
+        fresh.set_node_addresses(&self.node_addresses);
         fresh
     }
 
@@ -157,6 +172,15 @@ impl DataPath {
         if hosts != self.tunnelled_hosts {
             self.rules.replace(&RuleOwner::TunnelledHosts, host_rules(&self.tunnelled_hosts), host_rules(&hosts));
             self.tunnelled_hosts = hosts;
+        }
+    }
+
+    pub fn set_node_addresses(&mut self, addresses: &BTreeSet<IpAddr>) {
+        let addresses: BTreeSet<IpAddr> = addresses.iter().copied().filter(|it| self.layout.family.has(*it)).collect();
+        if addresses != self.node_addresses {
+            let [old, new] = [&self.node_addresses, &addresses].map(node_address_rules);
+            self.rules.replace(&RuleOwner::NodeAddresses, old, new);
+            self.node_addresses = addresses;
         }
     }
 

@@ -1,5 +1,6 @@
 //! The network of one node: the interface for the agent.
 
+mod access;
 mod connectivity_check;
 pub(crate) mod monitor;
 pub(crate) mod path_kind;
@@ -146,6 +147,8 @@ impl NodeNetwork {
                     has_tunnel,
                     has_wireguard,
                     uplinks: UplinkParams::default(),
+                    private_links: Vec::new(),
+                    allows_link_local: false,
                 }),
             )
         });

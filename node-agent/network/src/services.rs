@@ -43,6 +43,8 @@ pub struct Service {
     pub outer: Vec<ExternalIp>,
     /// Ports at those addresses that belong to somebody else.
     pub withheld: BTreeMap<(IpAddr, Protocol, u16), Withheld>,
+    /// The ports that admit only private sources, at its external addresses and at their node ports.
+    pub private_ports: BTreeSet<(Protocol, u16)>,
     /// Another program forwards its traffic; only its DNS names are served here.
     pub has_other_proxy: bool,
 }
@@ -144,4 +146,7 @@ pub struct HostPortForward {
     pub host_ip: Option<IpAddr>,
     pub host_port: u16,
     pub container_port: u16,
+    /// Whether it admits only private sources.
+    #[serde(default)]
+    pub is_private: bool,
 }

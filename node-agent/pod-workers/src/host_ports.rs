@@ -5,8 +5,9 @@
 
 use std::sync::Mutex;
 
+use copepod_api::{compose::port_scopes::PortScopes, port_claims::protocol};
 use copepod_base::lock;
-use copepod_interfaces::{HostPort, PodRef};
+use copepod_interfaces::{ClusterNetworkState, HostPort, PodRef};
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -23,6 +24,28 @@ pub fn of(pod: &Pod) -> Vec<HostPort> {
             })
         })
         .collect()
+}
+
+/// Returns the scopes of a new pod's host ports. Fails if the pod would open a port to more clients than it may.
+pub fn scopes(pod: &Pod, cluster: &ClusterNetworkState, has_cri: bool) -> Result<PortScopes, String> {
+    let mut ports = of(pod);
+    ports.retain(|port| !port.host_ip.is_some_and(|address| address.is_loopback()));
+    if ports.is_empty() || spec::is_host_network(pod) {
+        return Ok(PortScopes::default());
+    }
+
+    let scopes = cluster.host_port_scopes(pod).map_err(|name| {
+        format!(
+            "Service {name}, which says who may connect to the pod's host ports, is missing; apply the project again"
+        )
+    })?;
+    match ports.iter().find(|port| scopes.is_private((protocol(Some(&port.protocol)), port.host_port))) {
+        Some(HostPort { host_port, protocol, .. }) if has_cri => Err(format!(
+            "this node's runtime cannot keep host port {host_port}/{protocol} private; publish it without `mode: host` \
+             and without an address, or make it public with the address 0.0.0.0"
+        )),
+        _ => Ok(scopes),
+    }
 }
 
 #[derive(Default)]
@@ -68,6 +91,24 @@ mod tests {
     fn port(number: u16, address: &str) -> Vec<HostPort> {
         let host_ip = address.parse().ok();
         vec![HostPort { protocol: "TCP".into(), host_ip, host_port: number, container_port: 80 }]
+    }
+
+    #[test]
+    fn a_compose_pod_does_not_start_unless_the_scope_of_its_host_port_is_known_and_enforced() {
+        let pod: Pod = serde_json::from_value(serde_json::json!({
+            "metadata": {"namespace": "d", "labels": {copepod_api::compose::SERVICE_LABEL: "db"}},
+            "spec": {"containers": [{"name": "db", "ports": [{"containerPort": 80, "hostPort": 5432}]}]},
+        }))
+        .unwrap();
+        let mut cluster = ClusterNetworkState::default();
+        assert!(scopes(&pod, &cluster, false).unwrap_err().starts_with("Service db, "));
+
+        let mut service = k8s_openapi::api::core::v1::Service::default();
+        let key = copepod_api::compose::port_scopes::PORT_SCOPES_ANNOTATION;
+        service.metadata.annotations = Some([(key.to_owned(), "private: 5432/TCP".to_owned())].into());
+        cluster.services.insert("d/db".to_owned(), service.into());
+        assert!(scopes(&pod, &cluster, false).unwrap().is_private(("TCP", 5432)));
+        assert!(scopes(&pod, &cluster, true).unwrap_err().contains("cannot keep host port 5432/TCP private"));
     }
 
     #[test]

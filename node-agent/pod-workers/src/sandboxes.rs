@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc};
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, compose::port_scopes::PortScopes};
 use copepod_assignments::NodeViewReader;
 use copepod_host::{AgentBackends, NodeInfo, cgroup_parent, container_logs::directories, pod_ref};
 use copepod_interfaces::{
@@ -49,7 +49,9 @@ impl PodSandboxes {
 
     /// Keeps the addresses and host ports of a pod that an earlier agent has started.
     pub async fn adopt(&self, pod: &Arc<Pod>, addresses: &[IpAddr]) -> Result<(), BackendError> {
-        self.network.adopt(&self.pod_network(pod), addresses).await
+        // If the Service is missing, the ports keep their stored scopes.
+        let port_scopes = self.view.current().network().host_port_scopes(pod).unwrap_or_default();
+        self.network.adopt(&self.pod_network(pod, port_scopes), addresses).await
     }
 
     /// The addresses of a running pod, as far as the network knows them.
@@ -90,10 +92,13 @@ impl PodSandboxes {
             rehearsal::check_network(pod, self.node.settings.runtime_socket.is_some())?;
         }
 
+        let port_scopes =
+            host_ports::scopes(pod, self.view.current().network(), self.node.settings.runtime_socket.is_some())?;
+
         self.node.place_pod(reference).map_err(|error| format!("failed to create the pod's directories: {error}"))?;
         let log_dir = directories::directory(&self.node, reference)
             .map_err(|error| format!("failed to create the log directory: {error}"))?;
-        let wanted = self.pod_network(pod);
+        let wanted = self.pod_network(pod, port_scopes);
         let sysctls = security_context::sysctls(pod, &self.node.settings.allowed_unsafe_sysctls)?;
         security_context::check_user_namespaces(&*self.runtime, pod)?;
         let sandbox = SandboxSpec {
@@ -146,11 +151,12 @@ impl PodSandboxes {
     }
 
     /// The pod in the form that the network backend needs.
-    fn pod_network(&self, pod: &Arc<Pod>) -> PodNetworkRequest {
+    fn pod_network(&self, pod: &Arc<Pod>, port_scopes: PortScopes) -> PodNetworkRequest {
         PodNetworkRequest {
             pod: pod_ref(pod),
             object: pod.clone(),
             host_ports: host_ports::of(pod),
+            port_scopes,
             hostname: etc_files::hostname(pod, &self.node.name, &self.node.domain),
             resolv_conf: self.network.resolv_conf(pod),
         }

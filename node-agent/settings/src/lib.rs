@@ -90,6 +90,10 @@ pub struct NodeSettings {
     /// in clusters created before 0.3.0, unless a node has `encryption: always`]
     #[arg(long, env = "COPEPOD_UPLINK_FILTER", value_name = "BOOL")]
     pub uplink_filter: Option<bool>,
+    /// Whether pods may connect to link-local addresses, where providers serve the machine's cloud-init data and
+    /// credentials. Set to allow for pods that use an instance role
+    #[arg(long, env = "COPEPOD_LINK_LOCAL", value_name = "ACCESS", default_value = "deny")]
+    pub link_local: LinkLocalAccess,
     /// Minimum time that this node must be unreachable before its pods are evicted. Use a value such as 5m on an
     /// unreliable connection
     #[arg(long, env = "COPEPOD_OFFLINE_GRACE_PERIOD", value_name = "TIME", default_value = "0s", value_parser = duration)]
@@ -134,6 +138,12 @@ impl Default for NodeSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CloudProvider {
     External,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LinkLocalAccess {
+    Deny,
+    Allow,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@ use std::{
 
 use copepod_api::{
     CollectMap,
+    compose::port_scopes::{PortScope, PortScopes},
     network_limits::{SERVICE_ENTRIES, service_cost},
     port_claims::{PortSet, format_ports},
 };
@@ -36,6 +37,7 @@ use super::{
     },
     namespace_costs::NamespaceCosts,
     network_policies::PolicyCompiler,
+    port_scopes,
     proxy_health::ServiceHealthCheck,
     services::{convert_service, health_check, restrict, serve_behind_nat},
 };
@@ -55,6 +57,8 @@ pub struct DataPathCompiler {
     health_checks: BTreeMap<Arc<str>, (u16, ServiceHealthCheck)>,
     announced: BTreeMap<Arc<str>, BTreeSet<IpAddr>>,
     own_addresses: BTreeSet<IpAddr>,
+    /// The private addresses of the machine, such as those of VPNs, which the cluster does not know.
+    private_addresses: BTreeSet<IpAddr>,
     port_requests: ServicePortRequests,
     /// `port_requests` have changed since `take_request_change`.
     has_new_requests: bool,
@@ -86,6 +90,7 @@ impl DataPathCompiler {
             health_checks,
             announced,
             own_addresses: BTreeSet::new(),
+            private_addresses: BTreeSet::new(),
             port_requests: BTreeMap::new(),
             has_new_requests: true,
             yielded: BTreeMap::new(),
@@ -106,6 +111,7 @@ impl DataPathCompiler {
         let mut fresh = DataPathCompiler::new(self.node.clone(), self.layout.clone(), self.api_port);
         fresh.external_address = self.external_address;
         fresh.policies = self.policies.fresh();
+        fresh.private_addresses.clone_from(&self.private_addresses);
         fresh.yielded.clone_from(&self.yielded);
         fresh.taken_on_loopback.clone_from(&self.taken_on_loopback);
         let whole = fresh.update(&self.cluster);
@@ -211,6 +217,12 @@ impl DataPathCompiler {
                 serve_behind_nat(&mut service, public, private);
                 own.extend(service.outer[n_listed..].iter().map(|added| added.address));
             }
+            let is_listed = service.outer.iter().any(|outer| own.contains(&outer.address));
+            let at_private_addresses = self.ports_at_private_addresses(object, is_listed);
+            if !at_private_addresses.is_empty() {
+                port_scopes::serve_at(&mut service, &self.private_addresses, &at_private_addresses);
+                own.extend(&self.private_addresses);
+            }
             request = ServicePortRequest::of(object, &service, &self.node, &own);
             if let Some((request, yielded)) = request.as_ref().zip(self.yielded.get(&key)) {
                 request.withhold(&mut service, yielded);
@@ -241,6 +253,34 @@ impl DataPathCompiler {
         let mut ports = loopback::wanted_ports(service);
         ports.retain(|(protocol, number)| !self.reserves(protocol, *number));
         ports
+    }
+
+    /// Returns the ports that a Service gets at the private addresses of the machine: the private ones on every node, and
+    /// the public ones on a node whose address `is_listed`. Ports without a scope stay at the listed addresses.
+    fn ports_at_private_addresses(&self, service: &v1::Service, is_listed: bool) -> PortSet {
+        let scopes = PortScopes::of(service);
+        let mut ports = loopback::wanted_ports(service);
+        ports.retain(|port| scopes.declared(*port).is_some_and(|scope| is_listed || scope == PortScope::Private));
+        ports.retain(|(protocol, number)| !self.reserves(protocol, *number));
+        ports
+    }
+
+    /// Sets the private addresses of the machine, and adds what follows to `changes`.
+    pub fn set_private_addresses(&mut self, addresses: &BTreeSet<IpAddr>, changes: &mut DataPathChanges) {
+        if self.private_addresses == *addresses {
+            return;
+        }
+        self.private_addresses.clone_from(addresses);
+
+        let cluster = self.cluster.clone();
+        for (key, _) in cluster.services.iter().filter(|(_, service)| !PortScopes::of(service).0.is_empty()) {
+            self.update_service(key.as_str().into(), &cluster, changes);
+        }
+    }
+
+    /// The state of the last `update`.
+    pub fn cluster(&self) -> &ClusterNetworkState {
+        &self.cluster
     }
 
     /// The ports of this machine that Services ask for.

@@ -3,6 +3,7 @@
 //!
 //! Pods then see the node's address in place of the client's. So a Service is left out if anything depends on that
 //! address: NetworkPolicies in its namespace, a local traffic policy, session affinity, or endpoints that are not pods.
+//! So is a private port, which would admit strangers as if they were the node.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -16,7 +17,7 @@ pub fn add(state: &mut GatewayState, service: &Service, layout: &NetworkLayout, 
     let Some(address) = service.address.filter(|_| is_ipv4_only && !needs_client && !service.has_other_proxy) else {
         return;
     };
-    for port in &service.ports {
+    for port in service.ports.iter().filter(|port| !service.private_ports.contains(&(port.protocol, port.port))) {
         let Some(number) = port.node_port else { continue };
         // Without a ready endpoint no rule takes the port over IPv4, and the gateway would accept those connections.
         let is_served = port.endpoints.iter().any(|endpoint| endpoint.is_ready);
@@ -70,13 +71,14 @@ mod tests {
             (state.ports.len(), state.datagrams.len())
         };
         assert_eq!([served(|_| ()), served(|it| it.ports[0].protocol = Protocol::Udp)], [(1, 0), (0, 1)]);
-        let changes: [fn(&mut Service); 5] = [
+        let changes: [fn(&mut Service); 6] = [
+            |it| it.private_ports = [(Protocol::Tcp, 80)].into(),
             |it| it.namespace = "isolated".into(),
             |it| it.external_traffic_local = true,
             |it| it.affinity = Some(Duration::from_secs(1)),
             |it| it.ports[0].endpoints[0].address = [192, 0, 2, 1].into(),
             |it| it.ports[0].endpoints[0].is_ready = false,
         ];
-        assert_eq!(changes.map(served), [(0, 0); 5]);
+        assert_eq!(changes.map(served), [(0, 0); 6]);
     }
 }

@@ -1,7 +1,7 @@
 //! The pod network of this machine, configured from objects of the cluster.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
@@ -25,6 +25,7 @@ use copepod_network::{
     NetworkCondition, NetworkError, NetworkLayout, NodeNetwork as Node, NodeNetworkConfig, PodLink, PodNetworkSettings,
     RESOLV_CONF, host_resolv_conf, is_ipv6_only, kernel_has_ipv6, resolv_conf,
 };
+use copepod_settings::LinkLocalAccess;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -37,6 +38,7 @@ use super::{
     machine_ports::{self, requests},
     mesh::{MeshManager, describe_silence},
     path_survey::PathSurvey,
+    port_scopes,
     proxy_health::ProxyHealthServer,
     published_ports::PublishedPorts,
     services::protocol,
@@ -94,12 +96,22 @@ struct Known {
     is_outdated: bool,
     /// The addresses of attached pods, by uid.
     pods: BTreeMap<String, Ipv4Addr>,
+    /// The attached pods that have host ports, by uid.
+    host_port_pods: BTreeMap<String, Arc<Pod>>,
+    /// The private addresses of the machine at the last repair.
+    private_addresses: BTreeSet<IpAddr>,
     /// About adopted pods that have a reserved hostPort, by uid.
     pod_warnings: BTreeMap<String, ObjectWarning>,
     /// The routes that the kernel should have; `None` until the first state of the cluster has come.
     routes: Option<PodCidrRoutes>,
     repair_at: Instant,
     verify_at: Instant,
+}
+
+impl Known {
+    fn follow_private_addresses(&mut self, changes: &mut DataPathChanges) {
+        self.compiler.set_private_addresses(&self.private_addresses, changes);
+    }
 }
 
 impl EmbeddedNetworkBackend {
@@ -118,6 +130,7 @@ impl EmbeddedNetworkBackend {
             connects_pods: config.connects_pods(),
         });
         let node = opened.await.map_err(|error| AgentError::Room { room: "network", reason: error.to_string() })?;
+        node.allow_link_local(config.settings.link_local == LinkLocalAccess::Allow).await;
         // The addresses that probes use belong to the bridge of a CNI plugin.
         let probe_mtu = config.connects_pods().then_some(node.mtu().await.unwrap_or(DEFAULT_MTU));
         Ok(EmbeddedNetworkBackend {
@@ -147,6 +160,8 @@ impl EmbeddedNetworkBackend {
                 has_cluster: false,
                 is_outdated: false,
                 pods: BTreeMap::new(),
+                host_port_pods: BTreeMap::new(),
+                private_addresses: BTreeSet::new(),
                 pod_warnings: BTreeMap::new(),
                 routes: None,
                 repair_at: Instant::now(),
@@ -160,12 +175,43 @@ impl EmbeddedNetworkBackend {
         if pod.host_ports.is_empty() {
             return (link(pod, &[], has_ipv6), None);
         }
+        let stored = self.node.host_ports(&pod.pod.uid).await;
         let known = self.known.lock().await;
         let (reserved, permitted): (Vec<_>, Vec<_>) =
             pod.host_ports.iter().partition(|port| known.compiler.reserves(&port.protocol, port.host_port));
         let message =
             |port: &&HostPort| format!("hostPort {}/{} is {RESERVED}; use another port", port.host_port, port.protocol);
-        (link(pod, &permitted, has_ipv6), reserved.first().map(message))
+
+        let mut link = link(pod, &permitted, has_ipv6);
+        for port in &mut link.settings.host_ports {
+            let before = stored.iter().find(|it| (it.protocol, it.host_port) == (port.protocol, port.host_port));
+            port.is_private = port_scopes::is_private(before.unwrap_or(port), &pod.port_scopes);
+        }
+        (link, reserved.first().map(message))
+    }
+
+    /// Gives the host ports of running pods the scopes that their Services declare now.
+    async fn follow_port_scopes(&self, known: &Known) -> Result<(), NetworkError> {
+        for (uid, pod) in &known.host_port_pods {
+            if let Ok(scopes) = known.compiler.cluster().host_port_scopes(pod) {
+                self.node.set_private_host_ports(uid, |port| port_scopes::is_private(port, &scopes)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Registers a pod for `follow_port_scopes`, and closes the ports that have become private while it was attached. This
+    /// opens none, because the data path may be older than the pod.
+    async fn track_port_scopes(&self, pod: &PodNetworkRequest) -> Result<(), BackendError> {
+        if pod.host_ports.is_empty() {
+            return Ok(());
+        }
+        let mut known = self.known.lock().await;
+        known.host_port_pods.insert(pod.pod.uid.clone(), pod.object.clone());
+
+        let Ok(scopes) = known.compiler.cluster().host_port_scopes(&pod.object) else { return Ok(()) };
+        let is_private = |port: &HostPortForward| port.is_private || port_scopes::is_private(port, &scopes);
+        self.node.set_private_host_ports(&pod.pod.uid, is_private).await.map_err(failure)
     }
 
     /// Fails if the gateway, a Service or a program of the machine answers at a host port of a new pod. Pods that run keep theirs.
@@ -215,6 +261,7 @@ impl EmbeddedNetworkBackend {
             }
             let before = published.yielded_by_gateway.clone();
             let mut changes = DataPathChanges::default();
+            known.follow_private_addresses(&mut changes);
             published.decide(&mut known.compiler, &mut changes).await;
             let has_changed = !changes.is_empty() || before != published.yielded_by_gateway;
             match self.node.change(changes).await {
@@ -245,7 +292,9 @@ impl EmbeddedNetworkBackend {
         known.routes = Some(peers.clone());
         // After a failure, the next call tries again.
         known.repair_at = began;
-        self.set_nodes(peers).await.and(self.node.repair().await)?;
+        let admitted = self.node.set_private_sources(&node_addresses(peers)).await;
+        let admitted = admitted.map(|addresses| known.private_addresses = addresses);
+        self.set_nodes(peers).await.and(self.node.repair().await).and(admitted)?;
 
         known.repair_at =
             Instant::now() + (began.elapsed() * REPAIR_PAUSE_FACTOR).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX);
@@ -337,6 +386,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         };
         self.check_host_ports(pod).await?;
         let address = self.node.attach(&link, netns).await.map_err(failure)?;
+        self.track_port_scopes(pod).await?;
         self.isolate_pod(pod, address).await?;
         if is_of_compose(&pod.object) {
             copepod_network::add_docker_resolver(netns, self.layout.dns).await.map_err(failure)?;
@@ -351,6 +401,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         self.node.detach(&pod.uid).await.map_err(failure)?;
         let mut known = self.known.lock().await;
         known.pod_warnings.remove(&pod.uid);
+        known.host_port_pods.remove(&pod.uid);
         // Another pod may have got the address meanwhile.
         let address = known.pods.remove(&pod.uid).filter(|address| known.pods.values().all(|other| other != address));
         let Some(address) = address else { return Ok(()) };
@@ -375,6 +426,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                     self.known.lock().await.pod_warnings.insert(pod.pod.uid.clone(), warning);
                 }
                 self.node.adopt(&link, *address).await.map_err(failure)?;
+                self.track_port_scopes(pod).await?;
                 self.isolate_pod(pod, *address).await
             }
             _ => Ok(()),
@@ -393,10 +445,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         // If one node cannot be reached, services must still be applied.
         let routed = self.route(&mut known, &cluster.peers).await;
         let mut changes = known.compiler.update(cluster);
+        known.follow_private_addresses(&mut changes);
         published.follow(&mut known.compiler, &mut changes).await;
         let is_at_rest = changes.is_empty();
         known.has_cluster = true;
         self.node.change(changes).await.map_err(failure)?;
+        self.follow_port_scopes(&known).await.map_err(failure)?;
         if is_at_rest && Instant::now() >= known.verify_at {
             self.verify(&mut known).await.map_err(failure)?;
         }
@@ -551,13 +605,24 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
             return None;
         }
         let protocol = protocol(&port.protocol);
-        Some(HostPortForward { protocol, host_ip, host_port: port.host_port, container_port: port.container_port })
+        Some(HostPortForward {
+            protocol,
+            host_ip,
+            host_port: port.host_port,
+            container_port: port.container_port,
+            is_private: false,
+        })
     });
     let search = DnsSearchPath::of(&pod.resolv_conf)
         .with_bare_names(is_of_compose(&pod.object))
         .with_networks(compose_networks(&pod.object));
     let settings = PodNetworkSettings { host_ports: host_ports.collect(), search, has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
+}
+
+fn node_addresses(peers: &PodCidrRoutes) -> BTreeSet<IpAddr> {
+    let published = peers.mesh.values().flat_map(|node| node.addresses());
+    peers.others.values().map(|address| IpAddr::V4(*address)).chain(published).collect()
 }
 
 fn compose_networks(pod: &Pod) -> Vec<String> {

@@ -10,6 +10,7 @@ use copepod_api::cidr::{self, IpNet};
 use copepod_api::compose::{
     ALL_PORTS_ANNOTATION, NAMES_ANNOTATION,
     networks::{JOINED_NETWORKS_ANNOTATION, NetworkMembership, NetworkOrigin},
+    port_scopes::{PortScope, PortScopes},
 };
 use copepod_interfaces::EndpointSliceData;
 use copepod_network::{
@@ -92,6 +93,7 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         same_zone: zone.map(|zone| meant_for(zone, slices)).unwrap_or_default(),
         outer: outer(service, spec),
         withheld: BTreeMap::new(),
+        private_ports: private_ports(service, spec),
         has_other_proxy: has_other_proxy(service),
     })
 }
@@ -147,6 +149,15 @@ fn networks(service: &v1::Service) -> Vec<ServiceNetwork> {
     memberships
         .map(|it| ServiceNetwork { name: it.network, is_explicit: it.origin != NetworkOrigin::Project, created })
         .collect()
+}
+
+/// On a Service of another type, the scopes are those of its pods' host ports.
+fn private_ports(service: &v1::Service, spec: &v1::ServiceSpec) -> BTreeSet<(Protocol, u16)> {
+    if !matches!(spec.type_.as_deref(), Some("LoadBalancer" | "NodePort")) {
+        return BTreeSet::new();
+    }
+    let ports = PortScopes::of(service).ports(PortScope::Private);
+    ports.into_iter().map(|(name, number)| (protocol(name), number)).collect()
 }
 
 fn has_other_proxy(service: &v1::Service) -> bool {

@@ -45,7 +45,7 @@ fn loopback(layout: &FamilyLayout) -> IpNet {
 }
 
 /// The port to which clients send DNS queries.
-const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = 53;
 
 /// What the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +58,10 @@ pub struct BaseChainParams {
     /// The WireGuard interface exists.
     pub has_wireguard: bool,
     pub uplinks: UplinkParams,
+    /// The links on which private ports admit private sources.
+    pub private_links: Vec<u32>,
+    /// Whether pods reach link-local addresses.
+    pub allows_link_local: bool,
 }
 
 /// What the rules know of the links that are not ours (`uplink_guard.rs`).
@@ -120,7 +124,7 @@ pub fn jump(chain: &str) -> NftVerdict {
 
 /// The chains that always exist. Chains come before those that jump to them.
 pub fn chains(params: &BaseChainParams) -> Vec<NftChain> {
-    let BaseChainParams { layout, names_port, has_tunnel, has_wireguard, uplinks } = params;
+    let BaseChainParams { layout, names_port, has_tunnel, has_wireguard, uplinks, .. } = params;
     let rule = || NftRule::new(layout.family);
     let to_balance = || {
         let jump = |chain: &str| Protocol::ALL.map(|protocol| rule().protocol(protocol).verdict(&jump(chain)));
@@ -418,7 +422,7 @@ fn unserved_outside(layout: &FamilyLayout) -> NftRule {
 }
 
 /// Rejects the packet at once.
-fn refused(rule: &NftRule) -> Vec<NftRule> {
+pub fn refused(rule: &NftRule) -> Vec<NftRule> {
     vec![rule.clone().protocol(Protocol::Tcp).reject(Some(Protocol::Tcp)), rule.clone().reject(None)]
 }
 

@@ -32,6 +32,7 @@ pub enum RuleOwner {
     /// Another node, by its pod range.
     Node(Ipv4Net),
     TunnelledHosts,
+    NodeAddresses,
 }
 
 /// Ordered by owner, and never empty.

@@ -15,7 +15,7 @@ use crate::{
     netfilter::{
         expressions::{NftCompare, NftRule, NftVerdict, PacketField, octets},
         intervals::{IntervalSet, interval},
-        maps::{ALL_PORTS, ALL_PORTS_ENDPOINTS},
+        maps::{ALL_PORTS, ALL_PORTS_ENDPOINTS, PRIVATE_FRONTS, PRIVATE_NODE_PORTS, PRIVATE_NUMBERS},
         service_chains::{FrontendKind, ServiceChain, slots_for},
     },
     services::{ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServicePort, Withheld},
@@ -166,7 +166,11 @@ pub fn host_port_rules(layout: &FamilyLayout, pod: IpAddr, ports: &[HostPortForw
         let key = vec![KeyPart::Protocol(port.protocol), KeyPart::Port(port.host_port)];
         let to = ElementValue::DnatTo(SocketAddr::new(pod, port.container_port));
         writer.hairpin(pod);
-        match port.host_ip.filter(|address| !address.is_unspecified()) {
+        let address = port.host_ip.filter(|address| !address.is_unspecified());
+        if port.is_private {
+            writer.make_private(address, port.protocol, port.host_port);
+        }
+        match address {
             Some(address) => writer.put("host_address_ports", [vec![KeyPart::Address(address)], key].concat(), to),
             None => writer.put("host_ports", key, to),
         }
@@ -216,6 +220,18 @@ impl RulesetBuilder<'_> {
         self.put("hairpins", vec![KeyPart::Address(pod); 2], ElementValue::Member);
     }
 
+    /// Makes a port private at one address, or with `None` at all addresses of this machine.
+    fn make_private(&mut self, address: Option<IpAddr>, protocol: Protocol, port: u16) {
+        let number = vec![KeyPart::Protocol(protocol), KeyPart::Port(port)];
+        self.put(PRIVATE_NUMBERS, number.clone(), ElementValue::Member);
+        match address {
+            Some(address) => {
+                self.put(PRIVATE_FRONTS, [vec![KeyPart::Address(address)], number].concat(), ElementValue::Member);
+            }
+            None => self.put(PRIVATE_NODE_PORTS, number, ElementValue::Member),
+        }
+    }
+
     /// `outer`: the external addresses, with the check of their sources.
     fn port(&mut self, service: &Service, port: &ServicePort, outer: &[(IpAddr, Option<ElementValue>)]) {
         let family = self.layout.family;
@@ -225,7 +241,22 @@ impl RulesetBuilder<'_> {
             self.hairpin(endpoint.ip());
         }
         let protocol = KeyPart::Protocol(port.protocol);
-        let withheld = |address: &IpAddr| service.withheld.get(&(*address, port.protocol, port.port)).copied();
+        let is_private = service.private_ports.contains(&(port.protocol, port.port));
+        // The check of a private port cannot tell the machine's clients from the service's, so it shares no address.
+        let withheld = |address: &IpAddr| {
+            let withheld = service.withheld.get(&(*address, port.protocol, port.port)).copied();
+            withheld.map(|withheld| if is_private { Withheld::Always } else { withheld })
+        };
+        if is_private {
+            for (address, _) in outer.iter().filter(|(address, _)| withheld(address).is_none()) {
+                self.make_private(Some(*address), port.protocol, port.port);
+            }
+            if let Some(node_port) = port.node_port {
+                self.make_private(None, port.protocol, node_port);
+            }
+        }
+        // A private port answers on every node, even if the public ports of its service keep their clients' addresses.
+        let is_kept = service.external_traffic_local && !is_private;
         if all.is_empty() {
             for (address, _) in outer.iter().filter(|(address, _)| withheld(address).is_none()) {
                 let key = vec![KeyPart::Address(*address), protocol, KeyPart::Port(port.port)];
@@ -256,7 +287,7 @@ impl RulesetBuilder<'_> {
                 self.put("outer_sources", key.clone(), guard);
             }
             self.front(FrontendKind::Outer, &key, sticky, &all);
-            if service.external_traffic_local {
+            if is_kept {
                 self.front(FrontendKind::OuterKept, &key, sticky, &local);
             }
             if let Some(record) = record.clone() {
@@ -266,7 +297,7 @@ impl RulesetBuilder<'_> {
         if let Some(node_port) = port.node_port {
             let key = vec![protocol, KeyPart::Port(node_port)];
             self.front(FrontendKind::Port, &key, sticky, &all);
-            if service.external_traffic_local {
+            if is_kept {
                 self.front(FrontendKind::Kept, &key, sticky, &local);
             }
             if let Some(record) = record {
@@ -495,6 +526,7 @@ mod tests {
             host_ip: host_ip.map(IpAddr::from),
             host_port: 53,
             container_port: 5353,
+            is_private: false,
         };
         let ports = [port(None), port(Some([192, 0, 2, 1]))];
         let text = written(
@@ -527,6 +559,25 @@ mod tests {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         assert!(!text.contains("outer_sources: 198.51.100.7"), "{text}");
+    }
+
+    #[test]
+    fn a_private_port_is_checked_wherever_it_answers_and_also_answers_on_a_node_without_its_pod() {
+        let mut service = service(vec![endpoint(3, false, true)], true);
+        service.outer = vec![outer(7, &[]), outer(8, &[])];
+        service.withheld.insert((service.outer[1].address, Protocol::Tcp, 80), Withheld::IfLocal);
+        service.private_ports.insert((Protocol::Tcp, 80));
+
+        let text = text(service);
+        let checked: Vec<&str> = text.lines().filter(|line| line.starts_with("private_")).collect();
+        let expected = [
+            "private_fronts: 198.51.100.7 tcp 80 → ",
+            "private_node_ports: tcp 30080 → ",
+            "private_numbers: tcp 80 → ",
+            "private_numbers: tcp 30080 → ",
+        ];
+        assert_eq!(checked, expected);
+        assert!(!text.contains("198.51.100.8") && !text.contains("drop"), "{text}");
     }
 
     #[test]

@@ -35,7 +35,15 @@ const SERVICE_ENDPOINT_KEY: &[PacketField] = &[Destination, PacketField::Protoco
 pub const ALL_PORTS: &str = "all_ports";
 pub const ALL_PORTS_ENDPOINTS: &str = "all_ports_endpoints";
 
-pub const MAPS: [NftMap<'static>; 25] = [
+/// The private ports at single addresses, those at all addresses of this machine, and the numbers of both.
+pub const PRIVATE_FRONTS: &str = "private_fronts";
+pub const PRIVATE_NODE_PORTS: &str = "private_node_ports";
+pub const PRIVATE_NUMBERS: &str = "private_numbers";
+
+/// The addresses of all nodes, however their pods are reached.
+pub const NODE_ADDRESSES: &str = "node_addresses";
+
+pub const MAPS: [NftMap<'static>; 29] = [
     map(ALL_PORTS, &[Destination], MapData::Verdict),
     map(ALL_PORTS_ENDPOINTS, &[Destination, Random(0)], MapData::AddressAndPort),
     map("services", SERVICE_KEY, MapData::Verdict),
@@ -56,6 +64,10 @@ pub const MAPS: [NftMap<'static>; 25] = [
     map("sticky_ports", NODE_KEY, MapData::Verdict),
     map("host_ports", NODE_KEY, MapData::AddressAndPort),
     map("host_address_ports", SERVICE_KEY, MapData::AddressAndPort),
+    map(PRIVATE_FRONTS, SERVICE_KEY, MapData::Membership),
+    map(PRIVATE_NODE_PORTS, NODE_KEY, MapData::Membership),
+    map(PRIVATE_NUMBERS, NODE_KEY, MapData::Membership),
+    map(NODE_ADDRESSES, &[Source], MapData::Membership),
     map("isolated_in", &[Destination], MapData::Verdict),
     map("isolated_out", &[Source], MapData::Verdict),
     map("hairpins", &[Source, Destination], MapData::Membership),

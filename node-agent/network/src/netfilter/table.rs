@@ -26,8 +26,10 @@ use crate::{
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
         expressions::{NftRule, PacketField, read_address, text, value},
         intervals::IntervalSet,
+        link_local,
         maps::{AFFINITY, ALL_PORTS_ENDPOINTS, MAPS, MapData, NftMap},
         nfnetlink::{self, NFTABLES, NetfilterSocket, NftBatch, attribute, attributes, find, nested, nfproto},
+        private_ports,
         uapi::*,
         uplink_guard,
     },
@@ -244,7 +246,11 @@ pub fn write_table(family: IpFamily, chains: &[NftChain]) -> io::Result<()> {
 
 /// The chains that do not depend on Services and pods.
 fn chains(params: &BaseChainParams) -> Vec<NftChain> {
-    base_chains::chains(params).into_iter().chain(uplink_guard::chains(params)).collect()
+    let mut chains = base_chains::chains(params);
+    chains.extend(uplink_guard::chains(params));
+    chains.extend(private_ports::chains(params));
+    chains.extend(link_local::chains(params));
+    chains
 }
 
 /// Creates the base: maps without elements, and the chains that always exist.

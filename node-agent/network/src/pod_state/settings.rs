@@ -65,6 +65,10 @@ impl PodSettingsStore {
         Ok(self.settings.remove(pod))
     }
 
+    pub fn get(&self, pod: &str) -> Option<&PodNetworkSettings> {
+        self.settings.get(pod)
+    }
+
     pub fn all(&self) -> impl Iterator<Item = (&str, &PodNetworkSettings)> {
         self.settings.iter().map(|(pod, settings)| (pod.as_str(), settings))
     }
@@ -80,7 +84,13 @@ mod tests {
     #[test]
     fn wishes_outlive_the_process_and_damage_is_no_reason_to_stop() {
         let directory = tempfile::tempdir().unwrap();
-        let port = HostPortForward { protocol: Protocol::Tcp, host_ip: None, host_port: 80, container_port: 8080 };
+        let port = HostPortForward {
+            protocol: Protocol::Tcp,
+            host_ip: None,
+            host_port: 80,
+            container_port: 8080,
+            is_private: true,
+        };
         let wishes = PodNetworkSettings {
             host_ports: vec![port],
             search: DnsSearchPath::of("search example.org\n"),

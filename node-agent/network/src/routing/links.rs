@@ -290,6 +290,30 @@ async fn find_address(handle: &Handle, address: Ipv4Addr) -> Result<Vec<AddressM
     Ok(all)
 }
 
+/// The addresses at which other machines can reach this one, each with the index of its link. Loopback and link-local
+/// addresses are left out.
+pub async fn addresses(handle: &Handle) -> Result<Vec<(u32, IpAddr)>, NetworkError> {
+    let all = handle.address().get().execute().try_collect::<Vec<_>>().await;
+    let mut addresses = Vec::new();
+    for held in all.map_err(|error| NetworkError::netlink("listing addresses", error))? {
+        // On a point-to-point link, `Address` is that of the peer. IPv6 has no `Local` on other links.
+        let (mut local, mut other) = (None, None);
+        for attribute in &held.attributes {
+            match attribute {
+                AddressAttribute::Local(address) => local = Some(*address),
+                AddressAttribute::Address(address) => other = Some(*address),
+                _ => (),
+            }
+        }
+        let is_routed = |address: &IpAddr| match address {
+            IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+            IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+        };
+        addresses.extend(local.or(other).filter(is_routed).map(|address| (held.header.index, address)));
+    }
+    Ok(addresses)
+}
+
 /// The indexes of all links, by name.
 pub async fn indexes(handle: &Handle) -> Result<BTreeMap<String, u32>, NetworkError> {
     let all = handle.link().get().execute().try_collect::<Vec<_>>().await;

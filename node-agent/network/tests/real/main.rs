@@ -6,6 +6,7 @@ mod guards;
 mod names;
 mod outside;
 mod policies;
+mod private;
 mod traffic;
 mod tunnels;
 mod uplinks;

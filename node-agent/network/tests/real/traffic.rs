@@ -130,8 +130,13 @@ fn neighbours_do_not_reach_what_listens_at_the_loopback() {
 }
 
 fn wishes(host_ip: Option<Ipv4Addr>, host_port: u16) -> PodNetworkSettings {
-    let port =
-        HostPortForward { protocol: Protocol::Tcp, host_ip: host_ip.map(Into::into), host_port, container_port: 8080 };
+    let port = HostPortForward {
+        protocol: Protocol::Tcp,
+        host_ip: host_ip.map(Into::into),
+        host_port,
+        container_port: 8080,
+        is_private: false,
+    };
     PodNetworkSettings { host_ports: vec![port], search: search(), has_ipv6: false }
 }
 

@@ -87,6 +87,32 @@ fn external_ips_get_no_port_of_machines_ingresses_or_other_services() {
 }
 
 #[test]
+fn a_port_with_a_scope_follows_the_private_addresses_of_the_machine() {
+    let vpn: IpAddr = "100.64.0.1".parse().unwrap();
+    let answers_in_vpn = |listed: &str, scopes: &str| {
+        let (mut compiler, mut cluster) = cluster();
+        let mut service = balanced(listed, ClaimScope::Nodes, 5432, &[5432]);
+        service["metadata"] = json!({
+            "namespace": "d", "name": "db", "labels": {copepod_api::compose::PROJECT_LABEL: "shop"},
+            "annotations": {copepod_api::compose::port_scopes::PORT_SCOPES_ANNOTATION: scopes},
+        });
+        cluster.services.insert("d/db".into(), serde_json::from_value::<v1::Service>(service).unwrap().into());
+        let mut changes = compiler.update(&cluster);
+
+        [BTreeSet::from([vpn]), BTreeSet::new()].map(|addresses| {
+            compiler.set_private_addresses(&addresses, &mut changes);
+            changes.services["d/db"].as_ref().unwrap().outer.iter().any(|outer| outer.address == vpn)
+        })
+    };
+
+    assert_eq!(answers_in_vpn(NODE, "private: 5432/TCP"), [true, false]);
+    assert_eq!(answers_in_vpn(SERVER, "private: 5432/TCP"), [true, false]);
+    assert_eq!(answers_in_vpn(NODE, "public: 5432/TCP"), [true, false]);
+    assert_eq!(answers_in_vpn(SERVER, "public: 5432/TCP"), [false, false]);
+    assert_eq!(answers_in_vpn(NODE, ""), [false, false]);
+}
+
+#[test]
 fn a_load_balancer_gets_only_the_ports_that_it_holds_and_none_of_machines() {
     let (mut compiler, mut cluster) = cluster();
     put_service(&mut cluster, "a/edited", balanced(NODE, ClaimScope::Nodes, 7000, &[7000, 7001]));
