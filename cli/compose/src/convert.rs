@@ -5,6 +5,7 @@ mod build;
 mod claims;
 pub mod configuration_hash;
 mod container;
+pub mod container_values;
 mod cron;
 mod dependencies;
 mod environment;
@@ -101,6 +102,8 @@ struct Project<'a> {
     exposed: BTreeMap<String, Value>,
     /// The workloads that get new pods even if no `VOLUME` of an image gets a PVC.
     replaced: BTreeSet<String>,
+    /// The services whose Job is replaced even if its values stay in its spec.
+    changed_jobs: BTreeSet<String>,
     steps: ComposeSteps,
 }
 
@@ -125,9 +128,13 @@ pub fn project(
     options: &ComposeProject,
     host: &dyn ComposeHost,
 ) -> Result<ConvertedProject, Vec<ComposeMessage>> {
-    let converted = convert_once(model, options, host, BTreeSet::new())?;
+    let converted = convert_once(model, options, host, BTreeSet::new(), BTreeSet::new())?;
     let replaced = replacement::replaced_workloads(&converted.objects, options.live);
-    if replaced.is_empty() { Ok(converted) } else { convert_once(model, options, host, replaced) }
+    let changed_jobs = replacement::changed_jobs(&converted.objects, options);
+    if replaced.is_empty() && changed_jobs.is_empty() {
+        return Ok(converted);
+    }
+    convert_once(model, options, host, replaced, changed_jobs)
 }
 
 fn convert_once(
@@ -135,6 +142,7 @@ fn convert_once(
     options: &ComposeProject,
     host: &dyn ComposeHost,
     replaced: BTreeSet<String>,
+    changed_jobs: BTreeSet<String>,
 ) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let services = enabled_services(model).map_err(|error| vec![error])?;
     let (objects, published, warnings, binds, written_names, exposed, steps) = Default::default();
@@ -152,6 +160,7 @@ fn convert_once(
         memberships: BTreeMap::new(),
         exposed,
         replaced,
+        changed_jobs,
         steps,
     };
     project.binds = binds::all(&project);

@@ -25,6 +25,7 @@ use serde_json::Value;
 
 pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
+pub use convert::container_values::{ContainerValue, container_values};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
 };
@@ -156,6 +157,8 @@ pub struct ComposeProject<'a> {
     /// What the namespace has of `LIVE_KINDS`, each with its `kind`. Volumes that exist stay as they are.
     /// It also has the running pods of services that do not have a stable host name yet.
     pub live: &'a [Value],
+    /// The manifests of the Jobs that the live release has not run, such as the migration of a rollback.
+    pub skipped_jobs: &'a [Value],
     /// The answers to `ComposeSteps::unknown_images` of an earlier conversion.
     pub image_volumes: MetadataByImage,
     /// Random text for Secrets that have no salt yet. Without it, the hash of a pod's configuration is not salted.

@@ -147,12 +147,6 @@ fn keys_become_fields_of_the_container() {
         (r#"command: "sh -c 'a  b' \"\" c\\ d""#, "/args", json!(["sh", "-c", "a  b", "", "c d"])),
         ("command: [echo, '$$(date) $$$$']", "/args/1", json!("$$(date) $$$$")),
         ("entrypoint: [], command: run", "/command", json!(["run"])),
-        (
-            "environment: {A: yes, B: '1.10'}",
-            "/env",
-            json!([{"name": "A", "value": "yes"}, {"name": "B", "value": "1.10"}]),
-        ),
-        ("environment: [A=1, A=b=c, UNSET]", "/env", json!([{"name": "A", "value": "b=c"}])),
         ("mem_limit: 1.5G", "/resources", json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "0"}})),
         ("deploy: {resources: {reservations: {cpus: .25}}}", "/resources", json!({"requests": {"cpu": "250m"}})),
         ("healthcheck: {test: 'a || b'}", "/readinessProbe/exec/command", json!(["/bin/sh", "-c", "a || b"])),
@@ -190,11 +184,20 @@ fn variables_are_replaced() {
 }
 
 #[test]
-fn what_is_kept_out_of_the_file_becomes_a_secret() {
+fn the_environment_becomes_a_secret() {
+    for (environment, expected) in [
+        ("{A: yes, B: '1.10'}", json!({"A": "yes", "B": "1.10"})),
+        ("[A=1, A=b=c, UNSET]", json!({"A": "b=c"})),
+        ("{A: '', B: '$$(A) $$$$'}", json!({"A": "", "B": "$(A) $$"})),
+    ] {
+        assert_eq!(hidden(&web(&format!("environment: {environment}"), "")), expected);
+    }
+
     let file = "== a.env\n# note\r\nexport A=1 # note\r\nB=\"x\\n$A\\$\"\nC='$A\n#'\nD=a#b\nE=lost";
     let all = web("env_file: [a.env, {path: none, required: false}], environment: [E=e, F=$SET, SET]", file);
-    assert_eq!(hidden(&all), json!({"A": "1", "B": "x\n1$", "C": "$A\n#", "D": "a#b", "F": "set", "SET": "set"}));
-    assert_eq!(container(&all)["env"], json!([{"name": "E", "value": "e"}]));
+    let expected = json!({"A": "1", "B": "x\n1$", "C": "$A\n#", "D": "a#b", "E": "e", "F": "set", "SET": "set"});
+    assert_eq!(hidden(&all), expected);
+    assert_eq!(all["Secret/shop-web-env"]["metadata"]["annotations"], json!({"compose.copepod.io/literals": "E"}));
 }
 
 #[test]
@@ -220,7 +223,7 @@ services:
     );
     let web = container(&all);
     assert_eq!(json!([web["tty"], web["workingDir"], web["args"]]), json!([true, "/own", ["b"]]));
-    assert_eq!((&web["env"], hidden(&all)), (&json!([{"name": "A", "value": "own"}]), json!({"V": "lib"})));
+    assert_eq!(hidden(&all), json!({"A": "own", "V": "lib"}));
     assert_eq!(web["securityContext"]["capabilities"]["add"], json!(["B"]));
     assert_eq!(all["Deployment/db"]["spec"]["template"]["spec"]["containers"][0]["image"], "db:7");
     assert_eq!(named(&all, "Service/").len(), 2);

@@ -130,8 +130,12 @@ impl ProjectInput {
         // A Compose file may be readable only with the variables that are being set.
         let mut complete = input.stored.clone();
         for (name, value) in &edited {
-            complete.variables.values.entry(name.clone()).or_insert(value.clone().unwrap_or_default());
+            if !complete.variables.values.contains_key(name) {
+                complete.variables.values.insert(name.clone(), value.clone().unwrap_or_default());
+                complete.variables.files.unassigned.insert(name.clone());
+            }
         }
+        complete.variables.withhold_unassigned();
         let described = [&input].into_iter().chain(checkout).flat_map(|source| source.services(&complete)).collect();
 
         let stored = &mut input.stored.variables;
@@ -183,13 +187,16 @@ impl ProjectInput {
         }
     }
 
-    /// Assigns the env files that were stored before any Compose file was known.
+    /// Assigns the files and variables that were stored before the project's env files were known.
     pub(crate) fn assign_stored_files(&mut self) -> Result<(), ProjectError> {
-        if self.is_replay() || self.stored.variables.files.origins.is_empty() {
+        let files = &self.stored.variables.files;
+        if self.is_replay() || files.origins.is_empty() && files.unassigned.is_empty() {
             return Ok(());
         }
 
-        let described = self.services(&self.stored).into_iter().collect();
+        let mut stored = self.stored.clone();
+        stored.variables.withhold_unassigned();
+        let described = self.services(&stored).into_iter().collect();
         let running = &VariablesByService::new();
         EditedProject { stored: &mut self.stored.variables, recording: &mut self.recording, running, described }
             .assign_files()
@@ -219,6 +226,7 @@ impl ProjectInput {
         let mut project =
             ComposeProject { builds, is_portable, pruned_set, live, image_volumes, salt, ..self.recording.described() };
         project.keeps_docker_grace_period = self.stored.keeps_docker_grace_period;
+        project.skipped_jobs = &self.stored.skipped_jobs;
         project.prunable_services = self.prunable_services.clone();
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {

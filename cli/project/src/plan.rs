@@ -3,6 +3,7 @@
 pub(crate) mod conversion;
 mod external_volumes;
 mod inline_values;
+pub mod literals;
 pub mod rollback;
 mod salts;
 mod selection;
@@ -90,6 +91,8 @@ pub struct DeployPlan {
     pub images: ImageDigests,
     /// The live objects that are known to contain no value of a variable, by kind and name.
     pub without_values: BTreeSet<(String, String)>,
+    /// The changed values under `environment` that may be shown, by the kind and name of their workload.
+    pub literal_changes: BTreeMap<(String, String), Vec<literals::LiteralChange>>,
     /// The manifests are for Kubernetes, so their probes and hooks may contain the values of variables.
     pub is_portable: bool,
 }
@@ -300,6 +303,8 @@ fn plan_compose(
     if let Some(history) = projects.first().and_then(|project| project.stored.history.as_ref()) {
         steps.obsolete.extend(images.rename_jobs(&mut plan.manifests, history, &live)?);
     }
+    let converted: Vec<Value> = plan.manifests.iter().filter(|it| it.is_of_compose()).map(|it| it.value()).collect();
+    plan.literal_changes = literals::changes(&converted, &live);
     steps.obsolete.retain(|old| {
         !plan.manifests.iter().any(|it| old["kind"] == *it.kind.name && old["metadata"]["name"] == it.name)
     });

@@ -14,7 +14,7 @@ import { can, linkTo } from "./place.js";
 import { RELEASES, releasesOf, releaseTable, rollBack, targetsOf } from "./releases.js";
 import { followStatus, problemList, problemsOf } from "./status.js";
 import { volumeColumns } from "./storage.js";
-import { COMPOSE_PROJECT, followVariables, isProject, variableTables } from "./variables.js";
+import { COMPOSE_PROJECT, followRecipients, followVariables, isProject, variableTables } from "./variables.js";
 import { why } from "./why.js";
 import { images, isPodOf, KINDS, logSearchOf, podTemplate, readiness, rollout } from "./workloads.js";
 
@@ -147,7 +147,11 @@ function overviewOf(first, onEnd) {
   const [top, bottom] = [h("div"), h("div")];
   const problems = problemList(namespace);
   const columns = first.claims.length ? volumeColumns(namespace, onEnd, () => update(now)) : [];
-  let [now, variables] = [first, null];
+  let [now, variables, recipients] = [first, null, {}];
+  const askForRecipients = followRecipients(first, (answer) => {
+    recipients = answer;
+    update(now);
+  });
 
   const update = (application) => {
     now = application;
@@ -163,7 +167,8 @@ function overviewOf(first, onEnd) {
     const services = now.services.map((own) => [link(own), h("code", `${own.name}.${namespace}`), (own.object.spec.ports ?? []).map(({ port }) => port).join(", ")]);
     const volumes = now.claims.map((claim) => [link(claim), ...columns.map(({ text, tone }) => (tone ? h("span.tone", { class: tone(claim) }, text(claim)) : text(claim)))]);
     top.replaceChildren(table("Addresses", ["Address", "From"], addresses), table("Workloads", ["Name", "State", "Ready", "Images", ""], workloads), releaseTable(now.releases, now.mayChange));
-    bottom.replaceChildren(table("Volumes", ["Name", ...columns.map(({ title }) => title)], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), ...variableTables(now, now.releases.length ? variables : null, now.mayChange));
+    bottom.replaceChildren(table("Volumes", ["Name", ...columns.map(({ title }) => title)], volumes), table("Services", ["Name", "Address in the cluster", "Ports"], services), ...variableTables(now, now.releases.length ? variables : null, recipients, now.mayChange));
+    askForRecipients(now, variables);
   };
   const showVariables = (names) => {
     variables = names;

@@ -98,14 +98,16 @@ const field = (label, input) => h("label.entry", h("span", label), input);
 export function changeProjectVariable({ namespace, project, name = "" }) {
   const key = h("input", { name: "variable", value: name, readonly: Boolean(name), autofocus: !name, autocomplete: "off", spellcheck: "false" });
   const value = h("input", { name: "value", type: "password", autofocus: Boolean(name), autocomplete: "new-password" });
+  const files = h("input", { name: "files", placeholder: "optional, such as web.env", autocomplete: "off", spellcheck: "false" });
   const removes = h("input", { name: "removes", type: "checkbox" });
   const prepare = async () => {
     const variable = key.value.trim();
     value.disabled = removes.checked;
     if (!variable || !(value.value || removes.checked)) return null;
-    return { namespace, project, variables: { [variable]: removes.checked ? null : value.value } };
+    const envFiles = files.value.split(",").map((file) => file.trim()).filter(Boolean);
+    return { namespace, project, envFiles, variables: { [variable]: removes.checked ? null : value.value } };
   };
-  const fields = [field("Name", key), field("New value", value), name ? h("label", removes, " Remove it") : ""];
+  const fields = [field("Name", key), field("New value", value), field("For env files", files), name ? h("label", removes, " Remove it") : ""];
   const text = "The change is a release: pods that use the variable are replaced. Values are never shown.";
   transact({ title: name ? `Change ${name}` : "Set a variable", text, verb: "Apply", fields, prepare, endpoint: projectsEndpoint(namespace) });
 }

@@ -1,9 +1,10 @@
 // The variables of an application: those that its Compose project keeps in the cluster, and what each container gets.
 
+import { post } from "./api.js";
 import { h } from "./dom.js";
 import { table } from "./facts.js";
 import { collection } from "./informer.js";
-import { changeContainerVariable, changeProjectVariable } from "./operations.js";
+import { changeContainerVariable, changeProjectVariable, projectsEndpoint } from "./operations.js";
 import { linkTo } from "./place.js";
 import { podTemplate } from "./workloads.js";
 
@@ -38,6 +39,18 @@ function namesInEnvFiles(data) {
   }
 }
 
+// Returns a function that takes the application and its variable names, and calls `draw` with the services that get each name.
+export function followRecipients({ namespace, name: project }, draw) {
+  let asked;
+  return async ({ releases }, names) => {
+    const state = JSON.stringify([names, releases.map(({ metadata, status }) => [metadata.name, status?.phase])]);
+    if (!names?.length || !releases.length || state === asked) return;
+    asked = state;
+    const answer = await post(projectsEndpoint(namespace), { namespace, project, dryRun: true, listVariables: true }).catch(() => ({}));
+    if (state === asked) draw(answer.recipients ?? {});
+  };
+}
+
 const changeButton = (name, onclick) => h("button", { onclick, "aria-label": `Change ${name}` }, "Change");
 
 function ofContainers(workload, mayChange) {
@@ -58,13 +71,14 @@ function ofContainers(workload, mayChange) {
 
 export const isProject = ({ workloads }) => workloads.some(({ object }) => object.metadata.labels?.[COMPOSE_PROJECT]);
 
-// `names` are those of `followVariables`.
-export function variableTables({ namespace, name: project, workloads }, names, mayChange) {
+// `names` are those of `followVariables`, and `recipients` those of `followRecipients`.
+export function variableTables({ namespace, name: project, workloads }, names, recipients, mayChange) {
   const isOfProject = isProject({ workloads });
   const containers = table(isOfProject ? "What containers get" : "Variables", ["Workload", "Name", "Value", ""], workloads.flatMap((own) => ofContainers(own, mayChange && !isOfProject)));
   if (!isOfProject || !names) return [containers];
-  const rows = names.map((name) => [h("code", name), h("span.dim", "hidden"), mayChange && changeButton(name, () => changeProjectVariable({ namespace, project, name }))]);
+  const servicesOf = (name) => (Array.isArray(recipients[name]) ? recipients[name].join(", ") || h("span.dim", "none") : "");
+  const rows = names.map((name) => [h("code", name), h("span.dim", "hidden"), servicesOf(name), mayChange && changeButton(name, () => changeProjectVariable({ namespace, project, name }))]);
   const add = mayChange && h("button", { onclick: () => changeProjectVariable({ namespace, project }) }, "Set a variable");
   const none = h("p.dim", "The cluster keeps no variables for this project.");
-  return [h("section", h("div.filter.heading", h("h2", "Variables"), add), rows.length ? table("", ["Name", "Value", ""], rows) : none), containers];
+  return [h("section", h("div.filter.heading", h("h2", "Variables"), add), rows.length ? table("", ["Name", "Value", "Services", ""], rows) : none), containers];
 }

@@ -1,6 +1,6 @@
 //! Changes a Compose project without its directory: its variables, its file as a text, or its release.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use copepod_api::{
     Status, StatusResult,
@@ -8,13 +8,14 @@ use copepod_api::{
     transactions::{ApplyRequest, ApplyResponse, ObjectPlace},
 };
 use copepod_project::{
-    ProjectError,
+    ProjectError, Undecided,
+    checkout::ProjectCheckout,
     compose::variables::edit::VariableEdit,
     identity::{ProjectClues, ProjectUse, identify},
     plan::{
         DeployPlan,
         rollback::plan_rollback,
-        variables::{plan_pasted, plan_variables},
+        variables::{list_variables, plan_pasted, plan_variables},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,6 @@ use crate::{
         send::{Transactions, forecast, refused_release},
     },
     error::{CliError, CliResult},
-    manifests,
     output::plain,
 };
 
@@ -43,7 +43,13 @@ pub struct ProjectChange {
     compose: Option<String>,
     /// A null value removes the variable.
     variables: Option<BTreeMap<String, Option<String>>>,
+    /// The env files that `variables` are for.
+    #[serde(default)]
+    env_files: Vec<PathBuf>,
     rollback_to: Option<u64>,
+    /// Asks for the services that get each variable, instead of a change.
+    #[serde(default)]
+    list_variables: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -85,7 +91,21 @@ impl ProjectChange {
 
     /// Makes the change. Servers also run this, so it must not read the files or the environment of this machine.
     async fn carry_out(self, client: &Client) -> CliResult<Value> {
-        let ProjectChange { namespace, project, dry_run, compose, variables, rollback_to } = self;
+        let ProjectChange {
+            namespace,
+            project,
+            dry_run,
+            compose,
+            variables,
+            env_files,
+            rollback_to,
+            list_variables: lists,
+        } = self;
+        if lists {
+            let listed = gather::decide(client, |facts| list_variables(&namespace, &project, facts)).await?;
+            return Ok(json!({"recipients": listed}));
+        }
+
         let mode = if dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
         let outcome = match (compose, variables, rollback_to) {
             (Some(text), None, None) => {
@@ -94,8 +114,8 @@ impl ProjectChange {
                 submit(client, plan, mode).await?
             }
             (None, Some(variables), None) => {
-                let edit = VariableEdit { variables, ..VariableEdit::default() };
-                change_variables(client, &namespace, &project, &edit, mode).await?
+                let edit = VariableEdit { variables, targets: env_files, ..VariableEdit::default() };
+                change_variables(client, &namespace, &project, &edit, &ProjectCheckout::default(), mode).await?
             }
             (None, None, Some(number)) => roll_back(client, &namespace, &project, number, mode).await?,
             _ => return Err(CliError::new("expected one of compose, variables and rollbackTo")),
@@ -104,20 +124,24 @@ impl ProjectChange {
     }
 }
 
-/// Edits variables, as a release with the images of the live one.
+/// Edits variables, as a release with the images of the live one. Only a `checkout` of the project knows the env files and
+/// references that no release has yet.
 pub async fn change_variables(
     client: &Client,
     namespace: &str,
     project: &str,
     edit: &VariableEdit,
+    checkout: &ProjectCheckout,
     mode: ChangeMode,
 ) -> CliResult<ChangeOutcome> {
-    // Only a checkout of the project knows the env files that no release has yet.
-    let checkout = if edit.files.is_empty() { Default::default() } else { manifests::working_directory() };
     let plan = gather::decide(client, |facts| {
         let mut own = checkout.compose.first();
         if own.is_some() {
-            let here = identify(&ProjectClues::new(ProjectUse::Existing, namespace, &checkout), facts)?;
+            // The command may specify its project in a directory that matches none.
+            let here = match identify(&ProjectClues::new(ProjectUse::Existing, namespace, checkout), facts) {
+                Err(Undecided::Refused(_)) => None,
+                here => here?,
+            };
             own.take_if(|_| here.is_none_or(|here| here.project != project));
         }
         plan_variables(namespace, project, edit, own, facts)

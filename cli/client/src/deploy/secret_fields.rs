@@ -3,6 +3,7 @@
 //! The server hides the fields of Secrets. But a live object may still have values in its commands and files, and does
 //! not record which of its text came from a variable. The old values of such fields are shown only for the objects that
 //! the plan knows to have none. New values are shown, except for the probes and hooks that Kubernetes needs them in.
+//! The literals under `environment` are in Secrets too, so the plan supplies their changes.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +14,20 @@ use copepod_api::{
     transactions::ApplyResult,
     validation::names,
 };
-use copepod_project::plan::DeployPlan;
-use serde_json::Value;
-
-const HIDDEN: &str = "(hidden)";
+use copepod_project::plan::{
+    DeployPlan,
+    literals::{HIDDEN, LiteralChange},
+};
+use serde_json::{Value, json};
 
 /// Hides values in the server's response to the transaction of a plan.
 pub fn hide_in_results(results: &mut [ApplyResult], plan: &DeployPlan) {
     let converted = converted(plan);
     for ApplyResult { place, fields, .. } in results {
-        if let Some(&may_have_values) = converted.get(&[&*place.plural, &*place.namespace, &*place.name]) {
-            for field in fields.as_array_mut().into_iter().flatten() {
-                hide_field(field, may_have_values, plan.is_portable);
-            }
+        if let Some(object) = converted.get(&[&*place.plural, &*place.namespace, &*place.name])
+            && let Some(fields) = fields.as_array_mut()
+        {
+            object.revise(fields, plan.is_portable);
         }
     }
 }
@@ -35,18 +37,43 @@ pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, plan: &DeployPlan)
     let converted = converted(plan);
     for change in changes {
         let place = ["plural", "namespace", "name"].map(|field| text_at(change, field));
-        if let Some(&may_have_values) = converted.get(&place) {
-            json::each(change, "fields").for_each(|field| hide_field(field, may_have_values, plan.is_portable));
+        let Some(object) = converted.get(&place) else { continue };
+
+        let mut fields = json::list_at(change, "fields").to_vec();
+        object.revise(&mut fields, plan.is_portable);
+        if !fields.is_empty() {
+            json::set(change, "fields", fields);
         }
     }
 }
 
-/// Returns whether each object from a Compose file may have values inline, by its plural, namespace and name.
-fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], bool> {
+/// What a plan knows of an object from a Compose file.
+#[derive(Clone, Copy)]
+struct ConvertedObject<'a> {
+    /// Whether the live object may have the values of variables inline.
+    may_have_values: bool,
+    literal_changes: &'a [LiteralChange],
+}
+
+impl ConvertedObject<'_> {
+    fn revise(self, fields: &mut Vec<Value>, is_portable: bool) {
+        for field in fields.iter_mut() {
+            hide_field(field, self.may_have_values, is_portable);
+        }
+        fields.extend(self.literal_changes.iter().map(|change| json!(change)));
+    }
+}
+
+/// Returns the objects from Compose files, by their plural, namespace and name.
+fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], ConvertedObject<'_>> {
     let mut converted = BTreeMap::new();
     for manifest in plan.manifests.iter().filter(|manifest| manifest.is_of_compose()) {
-        let may_have_values = !plan.without_values.contains(&(manifest.kind.name.to_string(), manifest.name.clone()));
-        converted.insert([&*manifest.kind.plural, &*manifest.namespace, &*manifest.name], may_have_values);
+        let key = (manifest.kind.name.to_string(), manifest.name.clone());
+        let object = ConvertedObject {
+            may_have_values: !plan.without_values.contains(&key),
+            literal_changes: plan.literal_changes.get(&key).map(Vec::as_slice).unwrap_or_default(),
+        };
+        converted.insert([&*manifest.kind.plural, &*manifest.namespace, &*manifest.name], object);
     }
     converted
 }
@@ -115,8 +142,6 @@ fn is_exec_without_shell(path: &str, value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

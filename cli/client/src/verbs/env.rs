@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use copepod_api::CollectMap;
-use copepod_project::{
-    compose::{stored::read_variables, variables::edit::VariableEdit},
-    identity::ProjectUse,
-};
+use copepod_project::{compose::variables::edit::VariableEdit, identity::ProjectUse, plan::variables::list_variables};
 
 use crate::{
     cluster::targets::label_at,
@@ -21,22 +18,34 @@ use crate::{
     },
     error::{CliError, CliResult, ErrorContext},
     flags::duration,
-    manifests::sources,
+    manifests::{self, sources},
     os::limited_input,
     output::say,
+    width::print_table,
 };
 
 #[derive(Subcommand)]
 pub enum EnvCommand {
     /// Set variables and redeploy the project with its current images
-    #[command(after_help = "Examples:\n  copepod env set DEBUG=0 WORKERS=4\n  copepod env set --from-file .env")]
+    #[command(
+        after_help = "Examples:\n  copepod env set DEBUG=0 WORKERS=4\n  copepod env set --from-file .env\n  copepod env set --for web.env PAYMENT_KEY"
+    )]
     Set(EnvSetArgs),
     /// Unset variables and redeploy the project with its current images
     #[command(after_help = "Examples:\n  copepod env unset DEBUG")]
     Unset(EnvUnsetArgs),
-    /// List variable names
+    /// List the variables and the services that get them
     #[command(after_help = "Examples:\n  copepod env list")]
-    List(EnvProjectArgs),
+    List(EnvListArgs),
+}
+
+#[derive(Args)]
+pub struct EnvListArgs {
+    #[command(flatten)]
+    project: EnvProjectArgs,
+    /// Print only the names
+    #[arg(long, short)]
+    quiet: bool,
 }
 
 #[derive(Args)]
@@ -50,6 +59,9 @@ pub struct EnvProjectArgs {
 pub struct EnvChangeArgs {
     #[command(flatten)]
     project: EnvProjectArgs,
+    /// Change the variables only in these env files of the project's services; can be repeated
+    #[arg(long = "for", value_name = "ENV_FILE", value_delimiter = ',')]
+    targets: Vec<PathBuf>,
     /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -88,19 +100,37 @@ pub async fn run(command: EnvCommand, client: &Client, namespace: &str) -> CliRe
         EnvCommand::Set(set) => change(client, namespace, &set.change, &read(&set)?).await,
         EnvCommand::Unset(unset) => {
             let variables = unset.names.into_iter().map(|name| (name, None)).collect_map();
-            change(client, namespace, &unset.change, &VariableEdit { variables, ..VariableEdit::default() }).await
+            let edit = VariableEdit { variables, targets: unset.change.targets.clone(), ..VariableEdit::default() };
+            change(client, namespace, &unset.change, &edit).await
         }
-        EnvCommand::List(of) => {
-            let project = deploy::project(client, namespace, of.project_name.as_deref(), ProjectUse::Existing).await?;
-            let variables = gather::decide(client, |facts| read_variables(namespace, &project, facts)).await?;
-            let names = variables.names();
-            if names.is_empty() {
-                eprintln!("project {project} has no variables in namespace {namespace}");
-            }
-            names.iter().for_each(|name| say!("{name}"));
-            Ok(())
-        }
+        EnvCommand::List(args) => list(client, namespace, &args).await,
     }
+}
+
+async fn list(client: &Client, namespace: &str, args: &EnvListArgs) -> CliResult {
+    let project =
+        deploy::project(client, namespace, args.project.project_name.as_deref(), ProjectUse::Existing).await?;
+    let variables = gather::decide(client, |facts| list_variables(namespace, &project, facts)).await?;
+    if variables.is_empty() {
+        eprintln!("project {project} has no variables in namespace {namespace}");
+        return Ok(());
+    }
+    if args.quiet {
+        variables.keys().for_each(|name| say!("{name}"));
+        return Ok(());
+    }
+
+    let mut rows = vec![["NAME".to_owned(), "SERVICES".to_owned()]];
+    for (name, services) in variables {
+        let services = match services {
+            None => "<unknown>".to_owned(),
+            Some(services) if services.is_empty() => "<none>".to_owned(),
+            Some(services) => services.join(","),
+        };
+        rows.push([name, services]);
+    }
+    print_table(&rows);
+    Ok(())
 }
 
 /// No error quotes an argument: it may be a part of a password that the shell has split.
@@ -121,8 +151,8 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
             return Err(CliError::new(unset.to_string()).hint("nothing was changed"));
         }
 
-        // A pipe has no name by which a service could refer to it.
-        if name != "-" && path.is_file() && !path.starts_with("/dev") {
+        // A pipe has no name by which a service could refer to it, and `--for` takes the place of a file's name.
+        if set.change.targets.is_empty() && name != "-" && path.is_file() && !path.starts_with("/dev") {
             files.push((std::path::absolute(path).context(&name)?, variables));
         } else {
             all.extend(variables);
@@ -136,8 +166,8 @@ fn read(set: &EnvSetArgs) -> CliResult<VariableEdit> {
         })?]);
     }
 
-    let edit =
-        VariableEdit { files, variables: all.into_iter().map(|(name, value)| (name, Some(value))).collect_map() };
+    let variables = all.into_iter().map(|(name, value)| (name, Some(value))).collect_map();
+    let edit = VariableEdit { files, variables, targets: set.change.targets.clone() };
     if edit.entries().next().is_none() {
         return Err(CliError::new("the input contains no variables"));
     }
@@ -154,11 +184,12 @@ async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &V
     let project = deploy::project(client, namespace, args.project.project_name.as_deref(), usage).await?;
     let mode = if args.dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
     client.consent().preview_if(args.dry_run);
+    let checkout = manifests::working_directory();
     let attempt = async || {
         if !args.dry_run && !args.no_wait {
             turns::await_previous(client, namespace, &project, args.timeout).await?;
         }
-        change_variables(client, namespace, &project, edit, mode).await
+        change_variables(client, namespace, &project, edit, &checkout, mode).await
     };
     let outcome = turns::retrying(client, namespace, args.timeout, attempt).await?;
     follow(client, namespace, args, &outcome).await?;

@@ -1,16 +1,18 @@
 //! Variables and labels of a container.
 //!
-//! What the Compose file spells out is in the pod's spec. What was kept out of it, in other files or the environment,
-//! goes into a Secret.
+//! All values go into a Secret, because the role `view` can read the pod's spec. A running pod that has the literals of
+//! the Compose file in its spec keeps them there until it is replaced for another reason.
 
-use std::{cell::RefCell, collections::BTreeMap, path::PathBuf};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
-use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::{compose::SERVICE_LABEL, validation::names};
+use copepod_api::{compose::SERVICE_LABEL, json::text_at, validation::names};
 use serde_json::{Value, json};
-use sha2::Digest;
 
-use super::{Pod, Project, list, push};
+use super::{Pod, Project, container_values::container_values, dns_label, list, push, replacement, secret_values};
 use crate::{
     Checked, ComposeHost, ComposeMessage, EnvFileUse, env_file_entries,
     load::{
@@ -49,17 +51,20 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
         check_variable_size(name, value).map_err(|why| service.message(why))?;
     }
 
-    for (name, value) in hidden.extract_if(.., |name, _| names::config_key(name).is_err()) {
-        pod.secret_values.add_variable(&name, &value);
+    if keeps_literals_in_spec(project, service, &plain) {
+        for (name, value) in std::mem::take(&mut plain) {
+            push(&mut pod.container["env"], json!({"name": name, "value": escape(&value)}));
+        }
     }
-    for (name, value) in plain {
-        push(&mut pod.container["env"], json!({"name": name, "value": escape(&value)}));
+    let literals: BTreeSet<String> = plain.keys().cloned().collect();
+    hidden.extend(plain);
+
+    for (name, value) in hidden.extract_if(.., |name, _| names::config_key(name).is_err()) {
+        pod.secret_values.add_variable(&name, &value, literals.contains(&name));
     }
     if !hidden.is_empty() {
         let name = project.prefixed(&format!("{}-env", service.key));
-        let data: Value = hidden.into_iter().map(|(name, value)| (name, BASE64_STANDARD.encode(value))).collect();
-        pod.configuration.update(data.to_string());
-        project.add(service, "Secret", &name, json!({"data": data}))?;
+        project.add(service, "Secret", &name, secret_values::secret(pod, hidden, &literals))?;
         pod.container["envFrom"] = json!([{"secretRef": {"name": name}}]);
     }
     for (name, value) in from_files(project, service, "label_file")? {
@@ -79,6 +84,18 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     annotate(project, &mut pod.metadata, service.entries("annotations")?)
 }
 
+/// Returns whether a container runs with these literals in its spec, and nothing else replaces it.
+fn keeps_literals_in_spec(project: &Project, service: &YamlNode, literals: &BTreeMap<String, String>) -> bool {
+    let templates = replacement::kept_templates(project, service);
+    let containers = templates.into_iter().flat_map(|template| list(&template["spec"]["containers"]));
+
+    containers.filter(|container| container["name"] == dns_label(&service.key)).any(|container| {
+        let inline = list(&container["env"]).iter().filter(|variable| variable["valueFrom"].is_null());
+        let inline: BTreeSet<(&str, &str)> = inline.map(|it| (text_at(it, "name"), text_at(it, "value"))).collect();
+        literals.iter().all(|(name, value)| inline.contains(&(name.as_str(), escape(value).as_str())))
+    })
+}
+
 /// Docker reads a value without quotes as a boolean or a number, and prints that. A service that already has the value as
 /// it is written keeps it: it may be the password of its database.
 fn value_of(project: &mut Project, pod: &Pod, variable: &YamlNode) -> Checked<String> {
@@ -86,10 +103,10 @@ fn value_of(project: &mut Project, pod: &Pod, variable: &YamlNode) -> Checked<St
     let Some(read) = typed(written).filter(|read| variable.is_plain && read != written) else {
         return Ok(written.into());
     };
-    let as_written = json!({"name": *variable.key, "value": written});
     let own = project.live_workloads().filter(|it| it["metadata"]["labels"][SERVICE_LABEL] == pod.name);
-    let mut containers = own.flat_map(|it| list(&super::pod_template(it)["spec"]["containers"]));
-    if containers.any(|container| list(&container["env"]).contains(&as_written)) {
+    let containers = own.flat_map(|it| list(&super::pod_template(it)["spec"]["containers"]));
+    let mut running = containers.filter_map(|it| container_values(it, project.options.live).remove(&*variable.key));
+    if running.any(|value| value.text == written) {
         return Ok(written.to_owned());
     }
     if read.parse::<bool>().is_err() {

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use copepod_api::{
     Quantity,
     compose::{LEVEL_ANNOTATION, SERVICE_LABEL, pod_template},
+    config_copies::COMPOSE_HASH,
     json::text_at,
     pulled_images, pushed_images,
 };
 use serde_json::{Value, json};
 
 use super::{Pod, Project, dns_label, list};
-use crate::{ComposeObject, tree::YamlNode};
+use crate::{ComposeObject, ComposeProject, tree::YamlNode};
 
 /// The cluster rewrites these for a pushed image.
 const PINNED_FIELDS: [&str; 2] = ["image", "imagePullPolicy"];
@@ -63,6 +64,24 @@ pub(super) fn gets_new_pods(project: &Project, service: &YamlNode) -> bool {
     !keeps_images || project.replaced.contains(&dns_label(&first.key))
 }
 
+/// Returns the templates of a service's pod that this conversion may leave as they are. A skipped Job counts, because it
+/// would run again under another name.
+pub(super) fn kept_templates<'a>(project: &Project<'a>, service: &YamlNode) -> Vec<&'a Value> {
+    let first = project.pod_of(service).unwrap_or(service);
+    let name = dns_label(&first.key);
+    if project.replaced.contains(&name) || project.changed_jobs.contains(&name) {
+        return Vec::new();
+    }
+
+    let skipped: &'a [Value] = project.options.skipped_jobs;
+    let mut templates = live_templates(project, service);
+    templates.extend(skipped.iter().filter(|it| it["metadata"]["labels"][SERVICE_LABEL] == name).map(pod_template));
+
+    let members = project.members(first);
+    templates.retain(|template| members.iter().all(|member| has_image_of(project, template, member)));
+    templates
+}
+
 /// Returns the templates that the cluster has for a service's pod. A service can have several Jobs.
 pub(super) fn live_templates<'a>(project: &Project<'a>, service: &YamlNode) -> Vec<&'a Value> {
     let name = dns_label(&project.pod_of(service).unwrap_or(service).key);
@@ -98,6 +117,25 @@ pub(super) fn replaced_workloads(objects: &[ComposeObject], live: &[Value]) -> B
         })
     };
     made.filter(is_replaced).filter_map(|made| made["metadata"]["name"].as_str()).map(str::to_owned).collect()
+}
+
+/// Returns the services whose Job has values in its spec, although its containers or its configuration change.
+pub(super) fn changed_jobs(objects: &[ComposeObject], options: &ComposeProject) -> BTreeSet<String> {
+    let has_values = |job: &&Value| {
+        containers(job).iter().flat_map(|container| list(&container["env"])).any(|it| it["value"].is_string())
+    };
+    let is_changed = |job: &&Value| {
+        let made = pod_template(job);
+        let previous = options.live.iter().chain(options.skipped_jobs).filter(|it| it["kind"] == "Job");
+        !previous.map(pod_template).any(|template| {
+            template["metadata"]["annotations"][COMPOSE_HASH] == made["metadata"]["annotations"][COMPOSE_HASH]
+                && is_within(&made["spec"]["containers"], &template["spec"]["containers"])
+        })
+    };
+
+    let jobs = objects.iter().map(|made| &made.object).filter(|made| made["kind"] == "Job");
+    let changed = jobs.filter(has_values).filter(is_changed);
+    changed.filter_map(|job| job["metadata"]["labels"][SERVICE_LABEL].as_str()).map(str::to_owned).collect()
 }
 
 pub(super) fn containers(workload: &Value) -> &[Value] {

@@ -7,10 +7,13 @@
 //! Putting `$NAME` into the user's script would change the meaning of quotes and spaces in the value. So an outer
 //! shell assembles the original arguments, and replaces itself with the command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use copepod_api::compose::COMMAND_VALUE_PREFIX;
+use copepod_api::{
+    compose::{COMMAND_VALUE_PREFIX, LITERALS_ANNOTATION},
+    json::set_field,
+};
 use serde_json::{Value, json};
 use sha2::Digest;
 
@@ -28,6 +31,8 @@ const SHELLS: [&str; 4] = ["sh", "ash", "bash", "dash"];
 pub(super) struct SecretValues {
     values_by_key: BTreeMap<String, String>,
     keys_by_variable: BTreeMap<String, String>,
+    /// The keys whose values are written out in the Compose file.
+    literals: BTreeSet<String>,
 }
 
 impl SecretValues {
@@ -67,8 +72,9 @@ impl SecretValues {
     }
 
     /// Gives the container a variable whose name is not a valid key of a Secret.
-    pub fn add_variable(&mut self, name: &str, value: &str) {
+    pub fn add_variable(&mut self, name: &str, value: &str, is_literal: bool) {
         let key = self.insert(name, value);
+        self.literals.extend(is_literal.then(|| key.clone()));
         self.keys_by_variable.insert(name.to_owned(), key);
     }
 
@@ -114,23 +120,34 @@ impl SecretValues {
 
 /// Creates the Secret with the values of the current container, and adds the variables that read them.
 pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
-    let SecretValues { values_by_key, keys_by_variable } = std::mem::take(&mut pod.secret_values);
+    let SecretValues { values_by_key, keys_by_variable, literals } = std::mem::take(&mut pod.secret_values);
     if values_by_key.is_empty() {
         return Ok(());
     }
 
-    let secret = format!("{}.values", project.prefixed(&service.key));
-    let data: Value = values_by_key.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
-    pod.configuration.update(data.to_string());
-    project.add(service, "Secret", &secret, json!({"data": data}))?;
+    let secret_name = format!("{}.values", project.prefixed(&service.key));
+    project.add(service, "Secret", &secret_name, secret(pod, values_by_key, &literals))?;
 
     // With `envFrom`, a missing key would start the container with the reference itself as its password.
     let mut env = list(&pod.container["env"]).to_vec();
     for (name, key) in keys_by_variable {
-        env.push(json!({"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}));
+        env.push(json!({"name": name, "valueFrom": {"secretKeyRef": {"name": secret_name, "key": key}}}));
     }
     pod.container["env"] = env.into();
     Ok(())
+}
+
+/// Returns a Secret with these values, and makes the pod restart when they change.
+pub(super) fn secret(pod: &mut Pod, values: BTreeMap<String, String>, literals: &BTreeSet<String>) -> Value {
+    let literals: Vec<&str> = literals.iter().filter(|key| values.contains_key(*key)).map(String::as_str).collect();
+    let data: Value = values.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
+    pod.configuration.update(data.to_string());
+
+    let mut secret = json!({"data": data});
+    if !literals.is_empty() {
+        set_field(&mut secret, ["metadata", "annotations", LITERALS_ANNOTATION], literals.join(",").into());
+    }
+    secret
 }
 
 fn is_shell(program: &CommandWord) -> bool {

@@ -177,12 +177,11 @@ fn names_stay_as_they_are_written() {
 #[test]
 fn values_without_quotes_are_read_as_docker_does_unless_a_service_has_them_already() {
     let keys = "environment: {A: True, B: 1.10, C: 0755, D: 1.2.3, E: '0755', F: 1_000, G: -0x10, H: 089}";
-    let values =
-        |all: &Value| container(all)["env"].as_array().unwrap().iter().map(|it| it["value"].clone()).collect::<Value>();
+    let values = |all: &Value| hidden(all).as_object().unwrap().values().cloned().collect::<Value>();
     assert_eq!(values(&web(keys, "")), json!(["true", "1.1", "493", "1.2.3", "0755", "1000", "-16", "89"]));
     assert_eq!(values(&web_in(&web("environment: [C=0755]", ""), "environment: {C: 0755}", "")), json!(["0755"]));
     let all = web("env_file: vars, environment: {HOST: db}", "== vars\nexport\tURL=x://${HOST}/y");
-    assert_eq!(hidden(&all), json!({"URL": "x://db/y"}));
+    assert_eq!(hidden(&all), json!({"HOST": "db", "URL": "x://db/y"}));
 }
 
 #[test]
@@ -260,7 +259,7 @@ fn a_running_service_gets_that_claim_with_a_new_image() {
 #[test]
 fn a_running_service_gets_that_claim_when_its_pod_is_replaced_anyway() {
     let keys = "mem_limit: 1g, environment: [A=a, B=b]";
-    let mut live = applied(&db(&[], "unasked", keys));
+    let mut live = applied(&db(&[], "unasked", "mem_limit: 1g"));
     let deployment = live.iter_mut().find(|object| object["kind"] == "Deployment").unwrap();
     let owned = json!({"f:env": {r#"k:{"name":"A"}"#: {}, r#"k:{"name":"B"}"#: {}}, "f:resources": {}});
     deployment["metadata"]["managedFields"][0]["fieldsV1"] =
@@ -270,7 +269,8 @@ fn a_running_service_gets_that_claim_when_its_pod_is_replaced_anyway() {
     running["image"] = json!("db:1");
     running["terminationMessagePolicy"] = json!("File");
     running["resources"]["limits"]["memory"] = json!("1073741824");
-    running["env"].as_array_mut().unwrap().insert(0, json!({"name": "OTHER", "value": "other"}));
+    let variables = [("OTHER", "other"), ("A", "a"), ("B", "b")];
+    running["env"] = variables.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
     for unchanged in [keys.to_owned(), format!("{keys}, deploy: {{labels: {{a: b}}}}")] {
         let next = db(&live, "1", &unchanged);
         assert!(!is_claim(&next) && next["warnings"] == json!([]), "{next}");

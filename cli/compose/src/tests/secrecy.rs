@@ -1,4 +1,6 @@
-//! Values that are not written in the Compose file appear only in Secrets.
+//! The values of `environment`, and those that are not written in the Compose file, appear only in Secrets.
+
+use copepod_api::{compose::pod_template, images::template_mut};
 
 use super::*;
 
@@ -53,6 +55,87 @@ fn a_workload_changes_only_with_its_values() {
         assert_eq!(objects(&file, "one", Some("second"), &live), live);
         assert_ne!(public(&objects(&file, "two", Some("first"), &live)), public(&live));
     }
+}
+
+/// The keys of a Deployment, a DaemonSet, a Job and a CronJob.
+const WORKLOADS: [&str; 4] = ["", "deploy: {mode: global},", "restart: 'no',", "x-copepod: {schedule: '0 3 * * *'},"];
+
+fn service(workload: &str, keys: &str) -> String {
+    format!("services: {{web: {{{workload} {keys}}}}}")
+}
+
+/// Returns a service as version 0.5.0 converted it with `environment: {A: 'hunter2 $$(B)', B: '', P: $P}`.
+fn with_literals_in_spec(workload: &str) -> Vec<Value> {
+    let mut live = objects(&service(workload, "image: web, environment: {P: $P}"), "one", Some("salt"), &[]);
+    for template in live.iter_mut().filter_map(template_mut) {
+        let env = json!([{"name": "A", "value": "hunter2 $$(B)"}, {"name": "B", "value": ""}]);
+        template["spec"]["containers"][0]["env"] = env;
+    }
+    live
+}
+
+fn template(objects: &[Value]) -> &Value {
+    objects.iter().map(pod_template).find(|template| template.is_object()).unwrap()
+}
+
+#[test]
+fn view_cannot_read_a_literal_and_its_change_replaces_the_pod() {
+    for workload in WORKLOADS {
+        for name in ["A", "'a[0]'"] {
+            let file = |value: &str| service(workload, &format!("image: web, environment: {{{name}: {value}}}"));
+            let live = objects(&file("hunter2"), "", Some("pepper"), &[]);
+            assert!(!public(&live).contains("hunter2"), "{workload} {name}");
+            assert_ne!(public(&live), public(&objects(&file("hunter2"), "", Some("guess"), &[])));
+
+            assert_eq!(objects(&file("hunter2"), "", Some("other"), &live), live);
+            assert_ne!(template(&objects(&file("hunter3"), "", Some("other"), &live)), template(&live));
+        }
+    }
+}
+
+#[test]
+fn literals_leave_a_running_spec_only_when_its_pod_is_replaced_anyway() {
+    let keys = "image: web, environment: {A: 'hunter2 $$(B)', B: '', P: $P}";
+    for workload in WORKLOADS {
+        let live = with_literals_in_spec(workload);
+        let unchanged = objects(&service(workload, keys), "one", Some("salt"), &live);
+        assert_eq!(template(&unchanged), template(&live), "{workload}");
+
+        for (keys, password) in [
+            (keys.to_owned(), "two"),
+            (keys.replace("image: web", "image: 'web:2'"), "one"),
+            (keys.replace("B: ''", "B: b"), "one"),
+            (format!("{keys}, command: other"), "one"),
+        ] {
+            let file = service(workload, &keys);
+            let changed = objects(&file, password, Some("salt"), &live);
+            assert!(!public(&changed).contains("hunter2"), "{file}");
+            assert_eq!(objects(&file, password, Some("salt"), &changed), changed, "{file}");
+        }
+    }
+}
+
+#[test]
+fn a_job_that_a_rollback_has_skipped_keeps_its_literals_and_so_its_name() {
+    let file = |image: &str| {
+        service(WORKLOADS[2], &format!("image: {image}, environment: {{A: 'hunter2 $$(B)', B: '', P: $P}}"))
+    };
+    let restored = with_literals_in_spec(WORKLOADS[2]);
+    let live = objects(&file("newer"), "one", Some("salt"), &restored);
+    let skipped_jobs: Vec<Value> = restored.iter().filter(|it| it["kind"] == "Job").cloned().collect();
+
+    let text = file("web");
+    let project = ComposeProject {
+        files: vec![("compose.yaml", text.as_str())],
+        directory: "/shop".into(),
+        salt: Some("salt"),
+        live: &live,
+        skipped_jobs: &skipped_jobs,
+        ..ComposeProject::default()
+    };
+    let converted = convert(&project, &Files([("/shop/.env".into(), "P=one")].into())).unwrap();
+    let next: Vec<Value> = converted.objects.into_iter().map(|made| made.object).collect();
+    assert_eq!(template(&next), template(&restored));
 }
 
 #[test]

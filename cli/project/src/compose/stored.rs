@@ -3,9 +3,10 @@
 use copepod_api::{
     Gate,
     releases::{Release, ReleaseHistory, content::ReleaseContent},
-    resource::SECRETS,
+    resource::{JOBS, SECRETS},
 };
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{recording::ProjectRecording, variables::stored::StoredVariables};
 use crate::{
@@ -25,6 +26,8 @@ pub struct StoredProject {
     /// The variables that the live release was made with.
     pub released_variables: StoredVariables,
     pub recording: Option<ProjectRecording>,
+    /// The manifests of the Jobs that the live release has not run.
+    pub skipped_jobs: Vec<Value>,
     /// This is false without a cluster, and for a Kubernetes cluster.
     pub is_on_copepod: bool,
     /// The cluster has not reached `Gate::LongerGracePeriod`.
@@ -46,6 +49,9 @@ impl StoredProject {
             && let Some(content) = facts.content(live)?
         {
             project.set_released(content)?;
+            let members = live.spec.objects.iter().zip(&content.manifests);
+            let skipped = members.filter(|(object, _)| object.resource() == JOBS && object.step.is_none());
+            project.skipped_jobs = skipped.map(|(_, manifest)| manifest.clone()).collect();
         }
 
         let [values_name, _] = StoredVariables::secret_names(name);

@@ -4,8 +4,10 @@
 //! sources. A check for each source misses their combinations. So `judgement` ignores how a value was fetched, and
 //! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
 //! `tracked` finds the values that came from Git, which a commit may remove, and `local_inputs` those that only this
-//! machine has. `kept` combines the code of an earlier release with the current variables.
+//! machine has. `kept` combines the code of an earlier release with the current variables. `audience` chooses the env
+//! file of a new variable.
 
+pub(crate) mod audience;
 pub mod containers;
 pub mod edit;
 pub mod judgement;

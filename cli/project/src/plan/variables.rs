@@ -15,7 +15,11 @@ use super::{DeployIntent, DeployPlan, conversion, plan};
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
-    compose::{ProjectInput, stored::StoredProject, variables::edit::VariableEdit},
+    compose::{
+        ProjectInput, released_services,
+        stored::{StoredProject, read_variables},
+        variables::{audience::recipients, edit::VariableEdit},
+    },
     facts::ProjectFacts,
     images::pushes,
 };
@@ -61,6 +65,21 @@ pub fn plan_variables(
 
     // The warnings about the Compose file are those of the last apply, which has shown them.
     Ok(DeployPlan { warnings, ..plan })
+}
+
+/// Returns the stored names, each with the services of the live release that get it. Those are unknown without its source.
+pub fn list_variables(
+    namespace: &str,
+    project: &str,
+    facts: &ProjectFacts,
+) -> Decided<BTreeMap<String, Option<Vec<String>>>> {
+    let stored = StoredProject::read(namespace, project, facts);
+    let variables = read_variables(namespace, project, facts)?;
+    let stored = stored?;
+
+    let services = released_services(&stored, false);
+    let of_name = |name: &str| stored.recording.as_ref().map(|_| recipients(&variables, name, &services));
+    Ok(variables.names().into_iter().map(|name| (name.to_owned(), of_name(name))).collect_map())
 }
 
 /// Plans the release of a Compose file that consists of one text.

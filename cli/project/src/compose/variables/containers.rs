@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    compose::{PROJECT_LABEL, pod_template},
+    compose::{PROJECT_LABEL, is_literal, pod_template},
     json::list,
 };
 use serde_json::Value;
@@ -15,6 +15,7 @@ pub type ContainersByService = BTreeMap<String, ContainerVariables>;
 #[derive(Clone, Default)]
 pub struct ContainerVariables {
     pub is_of_job: bool,
+    /// The values of its Secret that are not written out in the Compose file.
     pub secret: VariableValues,
 }
 
@@ -30,8 +31,10 @@ pub fn containers(project: &str, objects: &[Value]) -> ContainersByService {
                 continue;
             }
 
-            let secret = container["envFrom"][0]["secretRef"]["name"].as_str();
-            let secret = secret.and_then(|name| decode(find_secret(objects, name)?).ok()).unwrap_or_default();
+            let source = container["envFrom"][0]["secretRef"]["name"].as_str();
+            let source = source.and_then(|name| find_secret(objects, name));
+            let mut secret = source.and_then(|source| decode(source).ok()).unwrap_or_default();
+            secret.retain(|name, _| !source.is_some_and(|source| is_literal(source, name)));
             all.insert(service.to_owned(), ContainerVariables { is_of_job, secret });
         }
     }

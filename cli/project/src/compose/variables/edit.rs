@@ -8,6 +8,7 @@ use std::{
 use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService, with_slashes};
 
 use super::{
+    audience::NewVariable,
     judgement::{image_variables, references},
     stored::{DOT_ENV, StoredVariables, VariableValues},
 };
@@ -19,6 +20,8 @@ pub struct VariableEdit {
     pub files: Vec<(PathBuf, VariableValues)>,
     /// Single variables, which win over the files. `None` unsets one.
     pub variables: BTreeMap<String, Option<String>>,
+    /// The env files of the project in which the single variables are set or unset. If this is empty, they are chosen.
+    pub targets: Vec<PathBuf>,
 }
 
 /// What an edit changes, and what it needs to know of the project.
@@ -48,16 +51,23 @@ impl EditedProject<'_> {
             warnings.extend(self.store_file(path, values)?);
         }
 
+        let mut targets = BTreeSet::new();
+        for path in &edit.targets {
+            targets.insert(self.identify_target(path, &mut warnings)?);
+        }
+
         for (name, value) in &edit.variables {
             match value {
-                Some(value) => self.set(name, value),
-                None => warnings.extend(self.unset(name)?),
+                Some(value) if targets.is_empty() => self.set(name, value)?,
+                Some(value) => self.set_in(&targets, self.env_files().unwrap_or_default(), name, value),
+                None if targets.is_empty() => warnings.extend(self.unset(name)?),
+                None => targets.iter().try_for_each(|file| self.unset_in(file, name))?,
             }
         }
         Ok(warnings)
     }
 
-    /// Assigns the files that were stored under their own names, as if the Compose file had been known then.
+    /// Assigns the files that were stored under their own names, and the unassigned variables, as if the Compose file had been known then.
     pub fn assign_files(mut self) -> Result<(), ProjectError> {
         if self.described.is_empty() {
             return Ok(());
@@ -85,7 +95,8 @@ impl EditedProject<'_> {
                 self.stored.files.values.entry(file).or_default().extend(values);
             }
         }
-        Ok(())
+
+        self.stored.files.unassigned.clone().iter().try_for_each(|name| self.assign_variable(name))
     }
 
     /// Returns the env files that services name, or `None` if no Compose file is known.
@@ -122,6 +133,9 @@ impl EditedProject<'_> {
         for (name, value) in values {
             let is_referenced = !fills_references && self.supplies_references(&file, name, value);
             let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+            if (fills_references || is_referenced) && files.unassigned.remove(name) {
+                files.scopes.insert(name.clone(), BTreeSet::new());
+            }
 
             // Without a Compose file, two files with the same name in them may still be meant for two services.
             let is_taken = env_files.is_none() && files.scopes.get(name).is_some_and(|it| !it.contains(&file));
@@ -181,6 +195,10 @@ impl EditedProject<'_> {
             }
         }
 
+        if self.stored.files.unassigned.contains(name) {
+            return is_referenced;
+        }
+
         // Version 0.3.0 stored the variables of a file without a scope.
         if self.stored.values.contains_key(name) {
             return is_referenced && self.stored.files.scopes.get(name).is_none_or(|scope| scope.contains(file));
@@ -190,15 +208,49 @@ impl EditedProject<'_> {
 
     /// Makes a value of one env file the project's variable. Other env files keep the previous value.
     fn share(&mut self, file: &str, name: &str, value: &str) {
-        let StoredVariables { values: shared, files, .. } = &mut *self.stored;
-        files.values.entry(file.to_owned()).or_default().remove(name);
+        self.stored.files.values.entry(file.to_owned()).or_default();
+        self.set_in(&[file.to_owned()].into(), BTreeSet::new(), name, value);
+    }
 
-        let others = files.scopes.insert(name.to_owned(), [file.to_owned()].into()).unwrap_or_default();
-        if let Some(previous) = shared.insert(name.to_owned(), value.to_owned()) {
-            for other in others.into_iter().filter(|other| other != file) {
-                files.values.entry(other).or_default().insert(name.to_owned(), previous.clone());
+    /// Sets a variable of the project within these env files. Its other files keep the previous value, and those are
+    /// `unscoped` if it has no scope.
+    fn set_in(&mut self, targets: &BTreeSet<String>, unscoped: BTreeSet<String>, name: &str, value: &str) {
+        let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+        for (_, values) in files.values.iter_mut().filter(|(file, _)| targets.contains(*file)) {
+            values.remove(name);
+        }
+
+        let was_assigned = !files.unassigned.remove(name);
+        let scope = files.scopes.insert(name.to_owned(), targets.clone()).unwrap_or(unscoped);
+        if let Some(previous) = shared.insert(name.to_owned(), value.to_owned())
+            && was_assigned
+        {
+            for other in scope.difference(targets) {
+                files.values.entry(other.clone()).or_default().insert(name.to_owned(), previous.clone());
             }
         }
+    }
+
+    /// Returns the env file that a user has specified. It can be any file while the project's files may still change.
+    fn identify_target(&self, path: &Path, warnings: &mut Vec<String>) -> Result<String, ProjectError> {
+        let written = with_slashes(path.strip_prefix(".").unwrap_or(path));
+        let listed = self.env_files().unwrap_or_default();
+        if listed.is_empty() || written == DOT_ENV {
+            return Ok(written);
+        }
+
+        let file = self.identify(path)?;
+        if file != DOT_ENV || path.ends_with(DOT_ENV) && path.is_absolute() {
+            return Ok(file);
+        }
+
+        let listed = Vec::from_iter(listed).join(", ");
+        let message = format!("no service lists the env file {written}; the project has {listed}");
+        if !self.recording.files.is_empty() {
+            return Err(ProjectError::new(message).hint("nothing was changed"));
+        }
+        warnings.push(message);
+        Ok(written)
     }
 
     /// Returns the project's env file that a path stands for. A file that no service names takes the place of `.env`.
@@ -222,16 +274,59 @@ impl EditedProject<'_> {
     }
 
     /// Sets a variable of the project. A name that env files already have stays within those files.
-    fn set(&mut self, name: &str, value: &str) {
+    fn set(&mut self, name: &str, value: &str) -> Result<(), ProjectError> {
         let place = SettingPlace::Environment(name.to_owned());
         let mut scope = self.remove_from_files(name);
         scope.extend(self.running.values().filter_map(|service| service.settings.get(&place)?.env_file.clone()));
 
         let is_new = self.stored.values.insert(name.to_owned(), value.to_owned()).is_none();
-        let scopes = &mut self.stored.files.scopes;
-        if scopes.contains_key(name) || is_new && !scope.is_empty() {
-            scopes.entry(name.to_owned()).or_default().extend(scope);
+        let files = &mut self.stored.files;
+        if files.unassigned.remove(name) || is_new {
+            if scope.is_empty() {
+                return self.assign_variable(name);
+            }
+            files.scopes.insert(name.to_owned(), scope);
+        } else if let Some(known) = files.scopes.get_mut(name) {
+            known.extend(scope);
         }
+        Ok(())
+    }
+
+    /// Chooses the env files of a new variable, or leaves that to a later apply.
+    fn assign_variable(&mut self, name: &str) -> Result<(), ProjectError> {
+        let files = &mut self.stored.files;
+        let excluded = files.values.iter().filter(|(_, values)| values.contains_key(name));
+        let excluded = excluded.map(|(file, _)| file.as_str()).collect();
+        let variable = NewVariable { name, is_used: self.recording.used.contains(name), excluded };
+
+        // The first apply may have other Compose files than this directory.
+        let scope = variable.env_files(&self.described)?.filter(|_| !self.recording.files.is_empty());
+        if scope.is_some() {
+            files.unassigned.remove(name);
+        } else {
+            files.unassigned.insert(name.to_owned());
+        }
+        files.scopes.insert(name.to_owned(), scope.unwrap_or_else(|| [DOT_ENV.to_owned()].into()));
+        Ok(())
+    }
+
+    /// Removes a stored variable from one env file.
+    fn unset_in(&mut self, file: &str, name: &str) -> Result<(), ProjectError> {
+        if !self.stored.of_file(file).contains_key(name) {
+            return Err(ProjectError::new(format!("the cluster has no variable {name} for the env file {file}"))
+                .hint("nothing was changed; `copepod env list` shows the variables"));
+        }
+
+        let everywhere = self.env_files().unwrap_or_default();
+        let StoredVariables { values: shared, files, .. } = &mut *self.stored;
+        if let Some(values) = files.values.get_mut(file) {
+            values.remove(name);
+        }
+        if shared.contains_key(name) {
+            files.unassigned.remove(name);
+            files.scopes.entry(name.to_owned()).or_insert(everywhere).remove(file);
+        }
+        Ok(())
     }
 
     /// Removes a variable, also one that the last apply took from its machine. Returns a warning.
@@ -239,6 +334,7 @@ impl EditedProject<'_> {
         let was_in_files = !self.remove_from_files(name).is_empty();
         let was_stored = self.stored.values.remove(name).is_some() || was_in_files;
         self.stored.files.scopes.remove(name);
+        self.stored.files.unassigned.remove(name);
         let was_recorded = self.recording.forget(name);
 
         // Unsetting a tag hands it over to the shell. It must not deploy the default image in the meantime.

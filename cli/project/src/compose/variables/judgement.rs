@@ -276,7 +276,7 @@ fn lost_from_files(old: &ServiceVariables, new: &ServiceVariables) -> Vec<String
     lost
 }
 
-fn reaches(stored: &StoredVariables, name: &str, service: &ServiceVariables) -> bool {
+pub(super) fn reaches(stored: &StoredVariables, name: &str, service: &ServiceVariables) -> bool {
     let setting = service.settings.get(&SettingPlace::Environment(name.to_owned()));
     let file = setting.and_then(|setting| setting.env_file.as_ref());
 

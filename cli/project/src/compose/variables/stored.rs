@@ -37,6 +37,9 @@ pub struct StoredEnvFiles {
     /// The paths of the files that were stored before any Compose file was known. The next apply assigns them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub origins: BTreeMap<String, String>,
+    /// The variables that were set before the project had an env file. They are part of `.env` until an apply has one.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unassigned: BTreeSet<String>,
 }
 
 impl StoredVariables {
@@ -59,6 +62,7 @@ impl StoredVariables {
         }
 
         stored.files.scopes.retain(|name, _| stored.values.contains_key(name));
+        stored.files.unassigned.retain(|name| stored.values.contains_key(name));
         Ok(stored)
     }
 
@@ -98,15 +102,24 @@ impl StoredVariables {
         values
     }
 
+    /// Takes the unassigned variables out of all env files, so that a conversion shows which files have them otherwise.
+    pub fn withhold_unassigned(&mut self) {
+        for name in &self.files.unassigned {
+            self.files.scopes.insert(name.clone(), BTreeSet::new());
+        }
+    }
+
     /// Gives a variable of the project the value and the env files that it has in `other`, or removes it.
     pub fn copy_variable(&mut self, name: &str, other: &StoredVariables) {
         self.values.remove(name);
         self.values.extend(other.values.get(name).map(|value| (name.to_owned(), value.clone())));
         self.files.scopes.remove(name);
         self.files.scopes.extend(other.files.scopes.get(name).map(|scope| (name.to_owned(), scope.clone())));
+        self.files.unassigned.remove(name);
+        self.files.unassigned.extend(other.files.unassigned.get(name).cloned());
     }
 
-    /// Returns the names that `other` has with a different value, or not at all.
+    /// Returns the names that `other` has with a different value, in other env files, or not at all.
     pub fn differing_from(&self, other: &StoredVariables) -> BTreeSet<String> {
         let files = self.files.values.iter().map(|(file, own)| (own, other.files.values.get(file)));
 
@@ -115,6 +128,10 @@ impl StoredVariables {
             let differing = own.keys().filter(|name| theirs.and_then(|values| values.get(*name)) != own.get(*name));
             names.extend(differing.cloned());
         }
+
+        let is_assigned = |name: &&String| [self, other].iter().all(|it| !it.files.unassigned.contains(*name));
+        let assigned = self.values.keys().filter(is_assigned);
+        names.extend(assigned.filter(|name| self.files.scopes.get(*name) != other.files.scopes.get(*name)).cloned());
         names
     }
 }

@@ -6,6 +6,7 @@ use copepod_compose::read_env_file;
 use serde_json::{Value, json};
 
 use super::{
+    audience::recipients,
     edit::VariableEdit,
     kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
@@ -57,14 +58,19 @@ impl TeamProject {
         }
 
         let mut input = ProjectInput::of_recording(machine, self.stored.clone());
-        input.assign_stored_files().unwrap();
+        input.assign_stored_files().map_err(|error| error.to_string())?;
         self.release(&input)
     }
 
     /// Sets `NAME=VALUE`, or unsets `NAME`.
     fn env(&mut self, word: &str) -> Printed {
+        self.env_for(&[], word)
+    }
+
+    fn env_for(&mut self, files: &[&str], word: &str) -> Printed {
+        let targets = files.iter().map(|file| Path::new(file).to_owned()).collect();
         let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value.into())));
-        self.edit(&VariableEdit { variables: [(name.into(), value)].into(), ..Default::default() })
+        self.edit(&VariableEdit { variables: [(name.into(), value)].into(), targets, ..Default::default() })
     }
 
     fn store(&mut self, file: &str, text: &str) -> Printed {
@@ -120,6 +126,15 @@ impl TeamProject {
     fn secret_of(&self, service: &str) -> String {
         let values = find_secret(&self.objects, &format!("shop-{service}-env")).map(|it| decode(it).unwrap());
         values.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+    }
+
+    fn recipients(&self, name: &str) -> String {
+        recipients(&self.stored.variables, name, &released_services(&self.stored, false)).join(" ")
+    }
+
+    /// Stores a variable as version 0.5.0 did, for all env files.
+    fn store_unscoped(&mut self, name: &str, value: &str) {
+        self.stored.variables.values.insert(name.into(), value.into());
     }
 
     fn image(&self) -> &Value {
@@ -300,9 +315,91 @@ fn a_stored_env_file_reaches_only_the_services_that_name_it() {
 }
 
 #[test]
+fn a_new_variable_reaches_one_env_file_before_and_after_the_first_apply() {
+    let files = [".env", "app.env", "web.env", "db.env"].map(|file| (file, ""));
+    for (web, db, expected) in [
+        ("env_file: app.env", "", Some("web")),
+        ("env_file: app.env", "env_file: app.env", Some("db web")),
+        ("env_file: [app.env, web.env]", "", Some("web")),
+        ("env_file: .env", "env_file: db.env", Some("web")),
+        ("env_file: web.env, environment: [KEY]", "env_file: db.env", Some("web")),
+        ("environment: [KEY]", "env_file: db.env", Some("web")),
+        ("env_file: app.env, command: $KEY", "env_file: app.env", Some("db web")),
+        ("env_file: web.env", "env_file: db.env", None),
+        ("env_file: [app.env, web.env]", "env_file: app.env", None),
+    ] {
+        let file = format!("web: {{image: web, {web}}}, db: {{image: db, {db}}}");
+        for is_running in [true, false] {
+            let mut team = TeamProject::new();
+            if is_running {
+                team.apply(&file, &files).unwrap();
+            }
+
+            match team.env("KEY=new").and_then(|_| team.apply(&file, &files)) {
+                Ok(_) => assert_eq!(Some(team.recipients("KEY").as_str()), expected, "{file}"),
+                Err(error) => assert!(expected.is_none() && error.contains("--for FILE KEY="), "{file}: {error}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_variable_waits_for_the_first_env_file_and_then_keeps_its_services() {
+    let mut team = TeamProject::new();
+    team.apply("web: {image: web}", &[]).unwrap();
+    team.env("KEY=1").unwrap();
+    team.apply("web: {image: web, env_file: web.env}", &[]).unwrap();
+
+    team.apply(TWO_FILES, &[("db.env", "")]).unwrap();
+    assert_eq!(team.env("KEY=2").unwrap(), "variables of web: changed KEY");
+}
+
+#[test]
+fn a_variable_that_is_set_before_the_first_apply_joins_the_file_that_has_its_name() {
+    let mut team = TeamProject::new();
+    team.env("ROOT=real").unwrap();
+    let file = format!("{DOT_ENV_WEB}, db: {{image: db, env_file: db.env}}");
+    team.apply(&file, &[(".env", ""), ("db.env", "ROOT=changeme")]).unwrap();
+    assert_eq!([team.secret_of("web"), team.secret_of("db")], ["", "ROOT=real"]);
+}
+
+#[test]
+fn a_variable_is_set_and_unset_for_chosen_env_files() {
+    let mut team = TeamProject::new();
+    let files = [("web.env", ""), ("db.env", "")];
+    team.env("KEY=1").unwrap();
+    team.apply(TWO_FILES, &files).unwrap_err();
+    team.env_for(&["./web.env"], "KEY=1").unwrap();
+    team.apply(TWO_FILES, &files).unwrap();
+    assert_eq!(team.recipients("KEY"), "web");
+
+    assert_has(team.env_for(&["wbe.env"], "KEY=2").unwrap_err(), "no service lists the env file wbe.env");
+    assert_eq!(team.env_for(&["db.env"], "KEY=2").unwrap(), "variables of db: added KEY");
+    assert_eq!([team.secret_of("web"), team.secret_of("db")], ["KEY=1", "KEY=2"]);
+
+    team.env_for(&["web.env"], "KEY").unwrap();
+    assert_eq!(team.recipients("KEY"), "db");
+    assert_has(team.env_for(&["web.env"], "KEY").unwrap_err(), "no variable KEY for the env file web.env");
+}
+
+#[test]
+fn a_variable_of_an_earlier_version_keeps_its_services_until_it_is_narrowed() {
+    let mut team = TeamProject::new();
+    team.store_unscoped("KEY", "1");
+    team.apply(TWO_FILES, &[]).unwrap();
+    team.env("KEY=2").unwrap();
+    assert_eq!(team.recipients("KEY"), "db web");
+
+    // A rollback of code keeps the variables that differ, so it does not return this one to the database.
+    let before = team.stored.variables.clone();
+    assert_eq!(team.env_for(&["db.env"], "KEY").unwrap(), "variables of db: removed KEY");
+    assert_eq!(team.stored.variables.differing_from(&before), ["KEY".to_owned()].into());
+}
+
+#[test]
 fn storing_a_file_leaves_a_shared_variable_to_the_other_services() {
     let mut team = TeamProject::new();
-    team.env("NAME=both").unwrap();
+    team.store_unscoped("NAME", "both");
     team.apply(TWO_FILES, &[]).unwrap();
 
     team.store("web.env", "NAME=web").unwrap();
@@ -375,7 +472,7 @@ fn a_stored_env_file_fills_references_unless_another_service_has_its_own_value()
         ("environment: {A: $P}", "", "A=2"),
         ("environment: {A: $P}", "P=1", "A=2"),
         ("environment: {A: $P}", "P=own", "A=own"),
-        ("environment: {A: '${P:-default}'}", "", ""),
+        ("environment: {A: '${P:-default}'}", "", "A=default"),
         ("environment: {A: '${P:-default}'}, env_file: db.env", "", "A=2 P=2"),
         ("environment: {A: $P}, env_file: web.env", "", "A=2"),
     ] {
@@ -392,7 +489,7 @@ fn a_stored_env_file_fills_references_unless_another_service_has_its_own_value()
 #[test]
 fn a_file_that_was_stored_without_a_scope_still_fills_its_references() {
     let mut team = TeamProject::new();
-    team.env("P=old").unwrap();
+    team.store_unscoped("P", "old");
     team.apply(&format!("{TWO_FILES}, job: {{image: job, environment: [P]}}"), &[]).unwrap();
 
     team.store("db.env", "P=new").unwrap();
