@@ -54,6 +54,7 @@ pub mod resource;
 pub mod resource_quota;
 pub mod rollouts;
 pub mod schema;
+pub mod secret_mask;
 pub mod selector;
 pub mod service_cidrs;
 pub mod sign_in;

@@ -7,6 +7,7 @@ pub(crate) mod image_digests;
 mod image_offers;
 pub(crate) mod image_volumes;
 pub(crate) mod logs;
+mod masked_logs;
 pub(crate) mod proxy;
 pub(crate) mod pull_secrets;
 pub(crate) mod resource_metrics;

@@ -36,7 +36,7 @@ export function faultAmong(findings) {
 
 async function explain({ cause, object, container, message, details = [], cures = [], log, past }, about, isOneOfMany) {
   const isOther = isOneOfMany || object.name !== about.name || object.plural !== about.plural;
-  const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous") });
+  const query = new URLSearchParams({ container, tailLines: String(LAST_LINES), previous: String(log === "previous"), masked: "true" });
   const lines = log ? await getText(`${pathOf(object)}/log?${query}`).catch(() => "") : "";
   const first = h(cause === "Remark" ? "p.dim" : "p", past && h("span.dim", `${moment(past)}: `), isOther && [linkTo(object, about.namespace), " "], container && h("b", `${container}: `), withCode(message));
   return h("div", first, details.map((line) => h("p", withCode(line))), lines.trim() && h("pre", lines.trimEnd().split("\n").map(plainText).join("\n")), cures.map((cure) => h("p.dim", withCode(cure))));

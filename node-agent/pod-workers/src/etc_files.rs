@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::Pod;
 /// The longest hostname that the kernel accepts, and also the longest DNS label.
 const HOSTNAME_MAX: usize = 63;
 
-/// The size limit of a termination message, as in Kubernetes.
-const MESSAGE_MAX_BYTES: u64 = 4096;
+/// How much of a termination message is read. That is more than is reported, so that no secret value is cut in two.
+const MESSAGE_MAX_BYTES: u64 = 64 << 10;
 
 /// Containers can write to their `/etc/hosts`, and make it of any size.
 const HOSTS_READ_MAX_BYTES: u64 = 1 << 20;

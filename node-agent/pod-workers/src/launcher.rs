@@ -1,6 +1,6 @@
 //! Carries out the actions on containers. This module decides nothing: `copepod_pods::next` does.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{fs, io, sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, compose::gpus::VISIBLE_DEVICES};
 use copepod_assignments::{NodeViewReader, references};
@@ -24,7 +24,7 @@ use crate::{
     },
     compose_start,
     configuration::PodConfiguration,
-    container, declared_volumes, device_plugins, etc_files, saved_values, security_context, ulimits,
+    container, declared_volumes, device_plugins, etc_files, saved_values, secret_masks, security_context, ulimits,
 };
 
 /// The pause before the runtime is asked again how a container ended.
@@ -33,6 +33,10 @@ const WAIT_ATTEMPTS: u32 = 10;
 
 /// The exit code of a container whose exit is unknown.
 const UNKNOWN_EXIT: i32 = 137;
+
+/// The size limits of a termination message, and of the end of a log in its place, as in Kubernetes.
+const MESSAGE_BYTES_MAX: usize = 4096;
+const LOG_MESSAGE_BYTES_MAX: usize = 2048;
 
 /// Why a container did not start.
 #[derive(Debug)]
@@ -70,6 +74,11 @@ impl ContainerLauncher {
         self.devices.free(uid);
     }
 
+    /// Saves the current values of the pod's Secrets, so that they are masked in what its containers print.
+    pub fn save_secret_values(&self, pod: &Pod) -> io::Result<()> {
+        secret_masks::save(&self.node, &self.view.current(), pod)
+    }
+
     /// Refuses a container that would run without something that its pod asks for.
     fn check_startable(&self, pod: &Pod, container: &Container, image: &ContainerImageConfig) -> Result<(), String> {
         security_context::check_user_namespaces(&*self.runtime, pod)?;
@@ -103,6 +112,9 @@ impl ContainerLauncher {
         devices.described.extend(device_plugins::shared_gpus(pod, wanted, env.get(VISIBLE_DEVICES)));
         saved_values::save(&self.node, &pod_ref(pod), wanted, &env).map_err(|error| {
             ContainerLaunchError::Runtime(StartError::Create(format!("saving the values of commands: {error}")))
+        })?;
+        self.save_secret_values(pod).map_err(|error| {
+            ContainerLaunchError::Runtime(StartError::Create(format!("saving the values to mask: {error}")))
         })?;
         // At each start, since a Service may get its address after the pod.
         etc_files::add_own_names(&self.node, pod, ips, &compose::own_names(pod, &self.view.current()))
@@ -161,19 +173,24 @@ impl ContainerLauncher {
         }
         match self.runtime.start(&spec).await {
             Ok(started) => Ok((started, container::setup(wanted, &spec))),
-            Err(error) => Err(self.discard(id, sandbox_id, error).await),
+            Err(error) => Err(self.discard(&pod_ref(pod), id, sandbox_id, error).await),
         }
     }
 
     /// Removes a container that has failed to start, and returns the cause.
-    async fn discard(&self, id: &str, sandbox_id: &str, error: StartError) -> ContainerLaunchError {
+    async fn discard(&self, pod: &PodRef, id: &str, sandbox_id: &str, error: StartError) -> ContainerLaunchError {
         let _ = self.runtime.remove_container(id).await;
         let _ = self.images.release(id).await;
-        if self.is_sandbox_usable(sandbox_id).await {
-            ContainerLaunchError::Runtime(error)
-        } else {
-            ContainerLaunchError::Sandbox
+        if !self.is_sandbox_usable(sandbox_id).await {
+            return ContainerLaunchError::Sandbox;
         }
+
+        // The runtime may quote the command, with its variables expanded.
+        let mask = |why: &str| secret_masks::mask_output(&self.node, pod, why);
+        ContainerLaunchError::Runtime(match error {
+            StartError::Create(why) => StartError::Create(mask(&why)),
+            StartError::Run(why) => StartError::Run(mask(&why)),
+        })
     }
 
     /// Empties the tmpfs mounts of a Compose service's container, and updates its tracked files.
@@ -284,7 +301,11 @@ pub fn exit_message(
     let message = etc_files::termination_message(node, pod, name, attempt);
     let asks = wanted.and_then(|wanted| wanted.termination_message_policy.as_deref()) == Some("FallbackToLogsOnError");
     if !message.is_empty() || exit.code == 0 || !asks {
-        return message;
+        let message = secret_masks::mask_output(node, pod, &message);
+        return message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned();
     }
-    reader::tail(&node.log_path(pod, name, attempt), reader::LAST_LINES)
+
+    let log = reader::tail(&node.log_path(pod, name, attempt), reader::LAST_LINES);
+    let log = secret_masks::mask_output(node, pod, &log);
+    log[log.ceil_char_boundary(log.len().saturating_sub(LOG_MESSAGE_BYTES_MAX))..].to_owned()
 }

@@ -15,7 +15,7 @@ use k8s_openapi::{
 use tokio::time::timeout;
 
 use self::http::{ProbeHttpError, ProbeResponse, ProbeUrl, dial};
-use crate::saved_values;
+use crate::{saved_values, secret_masks::mask_output};
 
 /// How much output of a probe or hook is included in events.
 const SAID_MAX_CHARS: usize = 300;
@@ -71,12 +71,13 @@ pub async fn probe(of: &RunningContainer<'_>, probe: &Probe) -> ContainerProbeRe
         return match outcome {
             Ok(ProbeResponse { code: 200..=299, .. }) => ContainerProbeResult::Passed,
             Ok(ProbeResponse { code: 300..=399, body }) => {
+                let body = mask_output(of.node, of.pod, &body);
                 ContainerProbeResult::Warned(shortened(&format!("Probe terminated redirects, Response body: {body}")))
             }
             Ok(ProbeResponse { code, .. }) => {
                 ContainerProbeResult::Failed(format!("HTTP probe failed with statuscode: {code}"))
             }
-            Err(why) => ContainerProbeResult::Failed(shortened(&format!("Get \"{target}\": {why}"))),
+            Err(why) => ContainerProbeResult::Failed(shortened(&request_failure(of, &target, &why))),
         };
     }
     let attempt = async {
@@ -137,11 +138,13 @@ async fn run(of: &RunningContainer<'_>, exec: &ExecAction, limit: Duration) -> R
     let values = values.map_err(|error| format!("reading the values of the command: {error}"))?;
     let command = values.expand(of.wanted, exec.command.as_deref().unwrap_or_default())?;
 
-    let output = of.runtime.exec(of.id, &command, limit).await.map_err(|error| values.hide(&error.0))?;
+    // The values of the command itself are hidden even if they are too short for the mask.
+    let hide = |text: &str| values.hide(&mask_output(of.node, of.pod, text));
+    let output = of.runtime.exec(of.id, &command, limit).await.map_err(|error| hide(&error.0))?;
     match output.exit_code {
         0 => Ok(()),
         code if output.output.trim().is_empty() => Err(format!("command exited with {code}")),
-        _ => Err(shortened(&values.hide(&output.output))),
+        _ => Err(shortened(&hide(&output.output))),
     }
 }
 
@@ -163,7 +166,12 @@ async fn send_http_hook(of: &RunningContainer<'_>, http: &HTTPGetAction) -> Resu
             of.events.warning(of.pod, None, "LifecycleHTTPFallback", text);
         }
     }
-    response.map(drop).map_err(|why| format!("Get \"{target}\": {why}"))
+    response.map(drop).map_err(|why| request_failure(of, &target, &why))
+}
+
+/// The error may quote a redirect or a malformed response.
+fn request_failure(of: &RunningContainer<'_>, target: &ProbeUrl, why: &ProbeHttpError) -> String {
+    mask_output(of.node, of.pod, &format!("Get \"{target}\": {why}"))
 }
 
 type Headers = Vec<(String, String)>;

@@ -162,6 +162,10 @@ impl PodWorker {
         self.sandboxes = found.iter().map(|sandbox| sandbox.spec.id.clone()).collect();
         if !found.is_empty() {
             directories::adopt_logs(&self.parts.node, &self.pod_ref);
+            // An agent of 0.5.0 has saved none.
+            if let Err(error) = self.parts.containers.save_secret_values(&self.pod) {
+                tracing::warn!(pod = self.pod_ref.name, %error, "cannot save the values to mask in the pod's messages");
+            }
         }
         let recovered = recovery::observed(
             &self.parts.node,

@@ -17,6 +17,7 @@ use super::{
 const PURE_MAY_USE: &[&str] = &[
     "pem",
     "x509-parser",
+    "aho-corasick",
     "base64",
     "bytes",
     "encoding_rs",

@@ -12,7 +12,7 @@ const SEARCHED_LINES: i64 = 200;
 
 const ERROR_WORDS: [&str; 4] = ["error", "fatal", "panic", "exception"];
 
-/// `None` if the log cannot be read; the user may lack the permission.
+/// The server masks the values of the namespace's Secrets. `None` if the log cannot be read; the user may lack the permission.
 pub async fn read(
     client: &Client,
     namespace: &str,
@@ -23,7 +23,7 @@ pub async fn read(
     let container = container.map(str::to_owned);
     let params = LogParams { container, previous, tail_lines: Some(SEARCHED_LINES), ..LogParams::default() };
     let client = client.without_warnings();
-    let mut log = client.api::<Pod>(namespace).logs(pod, &params, &[]).await.ok()?.ok()?;
+    let mut log = client.api::<Pod>(namespace).logs(pod, &params, &[("masked", "true")]).await.ok()?.ok()?;
     let mut lines = Vec::new();
     while let Some(line) = log.line().await {
         lines.push(String::from_utf8_lossy(&line).into_owned());

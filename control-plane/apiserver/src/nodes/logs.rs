@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::{
     auth::authorization,
     frontend::ApiFrontend,
-    nodes::streams::one_way_websocket::{self, send_over_websocket},
+    nodes::{masked_logs, streams::one_way_websocket::{self, send_over_websocket}},
     objects::read,
     requests::{
         leader_forwarding::{self, StreamForwardOutcome},
@@ -64,6 +64,10 @@ pub async fn answer(
         StreamForwardOutcome::Here(request) => request,
         StreamForwardOutcome::Done(response) => return Ok(response),
     };
+    if query.flag("masked") {
+        let excerpt = masked_logs::read(front, view.clone(), selected).await?;
+        return Ok(response::typed(200, "text/plain", Body::from(excerpt)));
+    }
     if one_way_websocket::is_upgrade(&request) {
         return send_over_websocket(request, front.tunnels.logs(selected).await?, front.stream_limiter.take()?).await;
     }

@@ -19,8 +19,8 @@ use copepod_proto::nodes::LogRequest;
 /// How many lines of the log `FallbackToLogsOnError` copies to the pod's status.
 pub const LAST_LINES: usize = 80;
 
-/// …and at most this many bytes.
-const LAST_BYTES: usize = 2048;
+/// …and at most how many bytes are read for that. The caller truncates them after it has masked secret values.
+const LAST_BYTES: usize = 64 << 10;
 
 /// The interval for following a log. People cannot read faster than that.
 pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -321,7 +321,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let text: String =
-            (0..500).map(|n| format!("2026-01-01T00:00:01Z stdout F line {n} {}\n", "x".repeat(90))).collect();
+            (0..500).map(|n| format!("2026-01-01T00:00:01Z stdout F line {n} {}\n", "x".repeat(900))).collect();
         fs::write(&path, text).unwrap();
         let said = tail(&path, LAST_LINES);
         assert!(said.len() <= LAST_BYTES && said.contains("line 499"));

@@ -16,7 +16,7 @@ use std::{
 use copepod_api::{Timestamp, time::parse_duration};
 use copepod_base::{Durability, lock, replace_file, task};
 use copepod_interfaces::PodRef;
-use copepod_pod_workers::PodView;
+use copepod_pod_workers::{PodView, mask_output};
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -110,6 +110,7 @@ impl BackupHook {
             },
         };
         let message = format!("the {phase} hook of pod {} failed: {why}", pod.name);
+        let output = mask_output(&transfers.node, pod, &output);
         transfers.events.warning(pod, None, "FailedBackupHook", with_output(&message, output.trim()));
         Err(message)
     }

@@ -41,7 +41,7 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
     cluster.kubectl(r#"patch secret shop-web.values -p {"stringData":{"WORD":"rotated"}}"#);
     wait_until_the_node_has_the_value(&cluster, "rotated");
     cluster.ok(&["exec", "deployment/web", "--", "busybox", "rm", "/dev/shm/hunter2"]);
-    cluster.until("the check fails", || cluster.kubectl("get events").contains("/dev/shm/(hidden)"));
+    cluster.until("the check fails", || cluster.kubectl("get events").contains("/dev/shm/${WORD}"));
     cluster.until("the pod is not ready", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] != 1);
     cluster.ok(&["exec", "deployment/web", "--", "busybox", "touch", "/dev/shm/hunter2"]);
     cluster.until("the check passes", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] == 1);

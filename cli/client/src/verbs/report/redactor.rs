@@ -1,10 +1,9 @@
 //! Removes credentials from texts: whatever has the form of one, and whatever is stored in a Secret.
 
-use std::{collections::BTreeSet, sync::LazyLock};
+use std::sync::LazyLock;
 
-use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use copepod_api::percent_encoding::encode;
+use copepod_api::secret_mask::{MaskedValue, SecretMask};
 use copepod_identity::JoinTokens;
 use regex::Regex;
 use serde_json::Value;
@@ -13,15 +12,8 @@ use crate::error::{CliResult, ErrorContext};
 
 const REDACTED: &str = "[redacted]";
 
-/// Shorter values, such as `true` or a port, are everywhere and protect nothing.
-const VALUE_BYTES_MIN: usize = 6;
-
-/// A longer value is found by its beginning, and removed up to the end of the word. This bounds the search's memory.
-const VALUE_BYTES_MAX: usize = 128;
-
-/// A word inside a value, such as a configuration file, counts from this length. With a digit it may be shorter.
-const WORD_BYTES_MIN: usize = 12;
-const WORD_WITH_DIGIT_BYTES_MIN: usize = 8;
+/// A line of a value, such as a configuration file, counts from this length.
+const LINE_BYTES_MIN: usize = 12;
 
 /// The first group of each pattern is kept.
 static FORMS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
@@ -43,29 +35,25 @@ static FORMS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
 /// The default one knows only the forms.
 #[derive(Default)]
 pub struct Redactor {
-    secrets: Option<AhoCorasick>,
+    secrets: Option<SecretMask>,
 }
 
 impl Redactor {
     pub fn of(secrets: &[Value]) -> CliResult<Redactor> {
-        let mut found = BTreeSet::new();
+        let mut values = Vec::new();
         for secret in secrets {
             let data = secret["data"].as_object().into_iter().flatten();
             let data = data.filter(|(key, _)| !is_public(secret, key));
-            for encoded in data.filter_map(|(_, value)| value.as_str()) {
-                let decoded = STANDARD.decode(encoded).context("the data of a Secret")?;
-                if decoded.len() >= VALUE_BYTES_MIN {
-                    add(encoded, &mut found);
-                }
-                // Bytes that are no text cannot be in a log as they are.
-                if let Ok(value) = String::from_utf8(decoded) {
-                    add_with_parts(&value, &mut found);
-                }
+            for (key, encoded) in data.filter_map(|(key, value)| Some((key, value.as_str()?))) {
+                let value = MaskedValue::new(key, &STANDARD.decode(encoded).context("the data of a Secret")?);
+
+                // A report goes to strangers, so it also loses the lines and keywords of files.
+                let lines = value.text.lines().filter(|line| line.trim().len() >= LINE_BYTES_MIN);
+                values.extend(lines.map(|line| MaskedValue::new(key, line.as_bytes())));
+                values.push(value);
             }
         }
-        let mut builder = AhoCorasick::builder();
-        builder.match_kind(MatchKind::Standard).kind(Some(AhoCorasickKind::ContiguousNFA));
-        Ok(Redactor { secrets: Some(builder.build(found).context("the values of Secrets")?) })
+        Ok(Redactor { secrets: Some(SecretMask::new(&values).context("redacting the report")?) })
     }
 
     pub fn knows_secrets(&self) -> bool {
@@ -74,30 +62,14 @@ impl Redactor {
 
     pub fn redact(&self, text: &str) -> String {
         // Forms come second, as they could cut a value in two.
-        let mut text = self.without_values(text);
+        let mut text = match &self.secrets {
+            Some(secrets) => secrets.replace(text, |_| REDACTED.to_owned()),
+            None => text.to_owned(),
+        };
         for form in FORMS.iter() {
             text = form.replace_all(&text, format!("${{1}}{REDACTED}")).into_owned();
         }
         text
-    }
-
-    fn without_values(&self, text: &str) -> String {
-        let matches = self.secrets.iter().flat_map(|secrets| secrets.find_overlapping_iter(text));
-        let mut spans: Vec<(usize, usize)> = matches.map(|found| (found.start(), found.end())).collect();
-        spans.sort_unstable();
-        let mut redacted = String::new();
-        let mut done = 0;
-        for (start, mut end) in spans {
-            if end - start >= VALUE_BYTES_MAX {
-                end += text[end..].find(char::is_whitespace).unwrap_or(text.len() - end);
-            }
-            if start >= done {
-                redacted.push_str(&text[done..start]);
-                redacted.push_str(REDACTED);
-            }
-            done = done.max(end);
-        }
-        redacted + &text[done..]
     }
 }
 
@@ -109,33 +81,6 @@ fn is_public(secret: &Value, key: &str) -> bool {
         "role" | "node" | "expires" => secret["type"] == JoinTokens::SECRET_TYPE,
         _ => false,
     }
-}
-
-fn add_with_parts(value: &str, found: &mut BTreeSet<String>) {
-    add(value, found);
-    value.lines().filter(|line| line.trim().len() >= WORD_BYTES_MIN).for_each(|line| add(line, found));
-    for word in value.split(|letter: char| letter.is_whitespace() || "\"'=:,;@&<>{}[]".contains(letter)) {
-        let has_digit = word.contains(|letter: char| letter.is_ascii_digit());
-        // Addresses and dates are not secret, and a report needs them.
-        let has_letter = word.contains(|letter: char| letter.is_alphabetic() && letter != 'T' && letter != 'Z');
-        if has_letter && word.len() >= if has_digit { WORD_WITH_DIGIT_BYTES_MIN } else { WORD_BYTES_MIN } {
-            add(word, found);
-        }
-    }
-}
-
-/// Adds a value as it is, and as it looks in JSON, in a quoted log field and in a URL.
-fn add(value: &str, found: &mut BTreeSet<String>) {
-    let value = value.trim();
-    if value.len() < VALUE_BYTES_MIN {
-        return;
-    }
-    let value = &value[..value.ceil_char_boundary(VALUE_BYTES_MAX)];
-    let json = Value::from(value).to_string();
-    found.insert(json[1..json.len() - 1].to_owned());
-    found.insert(value.escape_debug().to_string());
-    found.insert(encode(value).to_string());
-    found.insert(value.to_owned());
 }
 
 #[cfg(test)]
