@@ -79,6 +79,8 @@ pub enum Gate {
     OptionalAcmeContact,
     /// Compose services get a longer grace period. An agent of 0.5.0 would also give it to a process that ignores SIGTERM.
     LongerGracePeriod,
+    /// Nodes in one subnet encrypt pod traffic by default. An agent of 0.5.0 would keep its plain routes.
+    EncryptedSubnets,
     /// Programs no longer announce capabilities that every supported release has. Version 0.5.0 takes a missing
     /// flag for a missing capability, so the flags are still sent, but never read.
     ImpliedCapabilities,
@@ -113,6 +115,7 @@ impl Gate {
         Gate::LongerGracePeriod,
         Gate::IsolatedProjects,
         Gate::PrivatePorts,
+        Gate::EncryptedSubnets,
         Gate::ImpliedCapabilities,
         Gate::ReviewedDeletions,
         Gate::ReviewedMounts,
@@ -123,6 +126,7 @@ impl Gate {
     /// The level of the first release that has the new behaviour.
     pub const fn level(self) -> ClusterLevel {
         match self {
+            Gate::EncryptedSubnets => ClusterLevel(6),
             Gate::HostPathBackups => ClusterLevel(6),
             Gate::UnencryptedBuckets => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),

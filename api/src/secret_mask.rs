@@ -68,7 +68,9 @@ impl MaskedValue {
         let stored = secret.data.iter().flatten().map(|(key, value)| (key, value.0.as_slice()));
         let written = secret.string_data.iter().flatten().map(|(key, value)| (key, value.as_bytes()));
         let entries = stored.chain(written).filter(|(key, _)| !is_token || *key == "token");
-        entries.map(|(key, bytes)| MaskedValue { is_literal: is_literal(key), ..MaskedValue::new(key, bytes) }).collect()
+        entries
+            .map(|(key, bytes)| MaskedValue { is_literal: is_literal(key), ..MaskedValue::new(key, bytes) })
+            .collect()
     }
 
     /// The value itself, unless it is too ordinary or too large.
@@ -84,7 +86,8 @@ impl MaskedValue {
         let mut found = Vec::new();
         for line in self.text.lines() {
             let words = line.split(|letter: char| letter.is_whitespace() || "\"'=:,;@&<>{}[]".contains(letter));
-            let words: Vec<&str> = words.map(|word| word.trim_start_matches('/')).filter(|word| !word.is_empty()).collect();
+            let words: Vec<&str> =
+                words.map(|word| word.trim_start_matches('/')).filter(|word| !word.is_empty()).collect();
             for (position, word) in words.iter().enumerate() {
                 let is_assigned = words.len() <= 2 && position + 1 == words.len();
                 let counts_without_digit = if is_one_line { !self.is_literal } else { is_assigned };
@@ -260,7 +263,8 @@ mod tests {
 
     #[test]
     fn an_ordinary_literal_stays() {
-        let values = json!({"MODE": "production", "KEY": "s3cr3t-99", "URL": "redis://:sunshine@cache", "OWN": "winter"});
+        let values =
+            json!({"MODE": "production", "KEY": "s3cr3t-99", "URL": "redis://:sunshine@cache", "OWN": "winter"});
         let masked = mask(values, "MODE,KEY,URL").apply("production s3cr3t-99 sunshine winter");
         assert_eq!(masked, "production ${KEY} ${URL} ${OWN}");
     }
@@ -273,6 +277,9 @@ mod tests {
 
         assert_eq!(mask.apply(&format!("read {file} twice")), "read ${file} twice");
         assert_eq!(mask.apply("MHcCAQEEIB7x/k+9\nthe end"), "${file}\nthe end");
-        assert_eq!(mask.apply("worker_connections S3_PASSWORD onlylettersinhere"), "worker_connections S3_PASSWORD ${file}");
+        assert_eq!(
+            mask.apply("worker_connections S3_PASSWORD onlylettersinhere"),
+            "worker_connections S3_PASSWORD ${file}"
+        );
     }
 }

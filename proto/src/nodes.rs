@@ -14,6 +14,11 @@ pub struct CheckPeersRequest {
     pub sets_fallbacks: bool,
     #[prost(string, repeated, tag = "3")]
     pub fallbacks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether `plain_peers` replace those in the caller's NodeMeshInfo.
+    #[prost(bool, tag = "4")]
+    pub sets_plain_peers: bool,
+    #[prost(string, repeated, tag = "5")]
+    pub plain_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -30,6 +30,7 @@ rules! {
     NODE_NOT_READY: "KubeNodeNotReady" Critical 60,
     NODE_PRESSURE: "KubeNodePressure" Warning 60,
     NODE_DEGRADED: "NodeDegraded" Warning 120,
+    TRAFFIC_NOT_ENCRYPTED: "PodTrafficNotEncrypted" Warning 600,
     NODE_DISK_FAILING: "NodeDiskFailing" Critical 10,
     NODE_AGENT_REFUSED: "NodeAgentRefused" Critical 0,
     REBOOT_STOPPED: "RebootStopped" Critical 0,

@@ -2,6 +2,9 @@
 //!
 //! Both nodes of a pair decide from the same two annotations, so they agree without talking to each other. That also
 //! holds for a fallback: a node that finds the plain path to a peer broken names the peer in its annotation.
+//!
+//! Before version 0.6.0, nodes in one subnet did not encrypt by default, so their firewalls may not admit WireGuard. Such a
+//! pair keeps its plain path until one of its nodes has had a direct handshake with the other (`plain_peers`).
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +22,8 @@ pub const MESH_ANNOTATION: &str = "copepod.io/wireguard";
 /// The annotation of a Node with the seconds for which it may be unreachable before its pods are replaced.
 pub const OFFLINE_GRACE_ANNOTATION: &str = "copepod.io/offline-grace-seconds";
 
-/// How many peers a node names as fallbacks. Every node gets every annotation, so beyond that it says [`ALL_PEERS`].
+/// How many peers a node names as fallbacks, or as plain peers. Every node gets every annotation, so beyond that it says
+/// [`ALL_PEERS`].
 pub const FALLBACKS_MAX: usize = 16;
 pub const ALL_PEERS: &str = "*";
 
@@ -32,7 +36,9 @@ pub const CHECKED_PEERS_MAX: usize = 256;
 pub enum PodEncryption {
     Never,
     BetweenLinks,
-    /// Also what a value of a later version is read as.
+    /// The default: all traffic to pod addresses.
+    Pods,
+    /// Traffic to node addresses too. Also what a value of a later version is read as.
     #[serde(other)]
     Always,
 }
@@ -44,8 +50,9 @@ impl FromStr for PodEncryption {
         match text {
             "never" => Ok(PodEncryption::Never),
             "between-links" => Ok(PodEncryption::BetweenLinks),
+            "pods" => Ok(PodEncryption::Pods),
             "always" => Ok(PodEncryption::Always),
-            _ => Err(format!("invalid encryption mode {text:?}: use between-links, always or never")),
+            _ => Err(format!("invalid encryption mode {text:?}: use pods, always, between-links or never")),
         }
     }
 }
@@ -73,7 +80,7 @@ pub struct NodeMeshInfo {
     /// `public` is not an address of the machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub behind_nat: bool,
-    /// The node was in the cluster before that could encrypt. Its firewall may not be ready, so the default is `never`.
+    /// The node was in the cluster before that could encrypt. For its `plain_peers`, the default is `never`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub upgraded: bool,
     /// The cluster was created with the uplink filter, so that is on by default. The leader sets this.
@@ -91,21 +98,52 @@ pub struct NodeMeshInfo {
     /// The peers that it reaches through WireGuard because the plain path has failed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub fallbacks: BTreeSet<String>,
+    /// The peers with which the node keeps the default of an earlier release. The leader lets this set only shrink.
+    /// `None` stands for all peers, until the upgrade is finalized.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plain_peers: Option<BTreeSet<String>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeshNode {
+    pub name: String,
+    pub address: IpAddr,
+    pub info: NodeMeshInfo,
+}
+
+impl MeshNode {
+    /// Those of its machine, at most one of each family.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        [self.address].into_iter().chain(self.info.ipv6.map(IpAddr::V6))
+    }
 }
 
 impl NodeMeshInfo {
     /// Reads the annotation. Without one, a node has no key and asks for no encryption.
     pub fn parse(annotation: &str) -> NodeMeshInfo {
-        let without = NodeMeshInfo { upgraded: annotation.is_empty(), ..NodeMeshInfo::default() };
-        serde_json::from_str(annotation).unwrap_or(without)
+        if annotation.is_empty() {
+            return NodeMeshInfo { upgraded: true, ..NodeMeshInfo::default() };
+        }
+
+        let unreadable = NodeMeshInfo { plain_peers: Some(BTreeSet::new()), ..NodeMeshInfo::default() };
+        serde_json::from_str(annotation).unwrap_or(unreadable)
     }
 
     pub fn to_annotation(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    pub fn effective_encryption(&self) -> PodEncryption {
+    /// The mode of a node whose pair still has the default of an earlier release.
+    pub fn encryption_before_upgrade(&self) -> PodEncryption {
         self.encryption.unwrap_or(if self.upgraded { PodEncryption::Never } else { PodEncryption::BetweenLinks })
+    }
+
+    pub fn has_plain_peer(&self, peer: &str) -> bool {
+        self.plain_peers.as_ref().is_none_or(|peers| peers.contains(peer) || peers.contains(ALL_PEERS))
+    }
+
+    fn setting(&self) -> PodEncryption {
+        self.encryption.unwrap_or(PodEncryption::Pods)
     }
 
     /// Adds what the leader sees of a node with this address.
@@ -133,32 +171,36 @@ impl NodeMeshInfo {
     }
 }
 
-/// Whether pod traffic between two nodes, each given with its address, must go through WireGuard.
-pub fn is_encrypted(one: (IpAddr, &NodeMeshInfo), other: (IpAddr, &NodeMeshInfo)) -> bool {
+/// Whether pod traffic between two nodes must go through WireGuard.
+pub fn is_encrypted(one: &MeshNode, other: &MeshNode) -> bool {
     // Plain routes and VXLAN need IPv4 addresses.
-    if one.0.is_ipv6() || other.0.is_ipv6() {
+    if one.address.is_ipv6() || other.address.is_ipv6() {
         return true;
     }
-    match one.1.effective_encryption().max(other.1.effective_encryption()) {
+    match mode_of_pair(one, other) {
         PodEncryption::Never => false,
-        PodEncryption::Always => true,
+        PodEncryption::Pods | PodEncryption::Always => true,
         PodEncryption::BetweenLinks => {
-            !(one.1.has_on_link(other.0) && other.1.has_on_link(one.0) && one.1.site() == other.1.site())
+            let share_link = one.info.has_on_link(other.address) && other.info.has_on_link(one.address);
+            !share_link || one.info.site() != other.info.site()
         }
     }
 }
 
-/// Whether two nodes can use WireGuard in the place of a plain path that fails.
-pub fn can_fall_back(one: &NodeMeshInfo, other: &NodeMeshInfo) -> bool {
-    let is_able = |node: &NodeMeshInfo| node.probe_mtu.is_some() && !node.key.is_empty();
-    is_able(one)
-        && is_able(other)
-        && one.effective_encryption().max(other.effective_encryption()) != PodEncryption::Never
+/// Whether pod traffic between two nodes is plain only because they have the default of an earlier release.
+pub fn awaits_handshake(one: &MeshNode, other: &MeshNode) -> bool {
+    !is_encrypted(one, other) && (one.info.encryption.is_none() || other.info.encryption.is_none())
 }
 
-/// Whether they do so at present. Each is given with its name.
-pub fn falls_back(one: (&str, &NodeMeshInfo), other: (&str, &NodeMeshInfo)) -> bool {
-    (one.1.falls_back_for(other.0) || other.1.falls_back_for(one.0)) && can_fall_back(one.1, other.1)
+/// Whether two nodes can use WireGuard in the place of a plain path that fails.
+pub fn can_fall_back(one: &MeshNode, other: &MeshNode) -> bool {
+    let is_able = |node: &MeshNode| node.info.probe_mtu.is_some() && !node.info.key.is_empty();
+    is_able(one) && is_able(other) && mode_of_pair(one, other) != PodEncryption::Never
+}
+
+/// Whether they do so at present.
+pub fn falls_back(one: &MeshNode, other: &MeshNode) -> bool {
+    (one.info.falls_back_for(&other.name) || other.info.falls_back_for(&one.name)) && can_fall_back(one, other)
 }
 
 /// Whether a NAT stands between the first node and the second one's own address.
@@ -170,21 +212,29 @@ pub fn is_hidden_by_nat(from: &NodeMeshInfo, to: &NodeMeshInfo) -> bool {
 /// alone in older clusters, where a VPN may lead to it, and if it may be that of a machine on the first node's own link.
 pub fn tunnels_to_host(from: &NodeMeshInfo, (address, to): (IpAddr, &NodeMeshInfo)) -> bool {
     to.tunnels_host
-        && match from.effective_encryption().max(to.effective_encryption()) {
+        && match from.setting().max(to.setting()) {
             PodEncryption::Never => false,
             PodEncryption::Always => true,
-            PodEncryption::BetweenLinks => {
+            PodEncryption::BetweenLinks | PodEncryption::Pods => {
                 from.filters_uplinks && is_hidden_by_nat(from, to) && !from.has_on_link(address)
             }
         }
+}
+
+fn mode_of_pair(one: &MeshNode, other: &MeshNode) -> PodEncryption {
+    if one.info.has_plain_peer(&other.name) && other.info.has_plain_peer(&one.name) {
+        return one.info.encryption_before_upgrade().max(other.info.encryption_before_upgrade());
+    }
+    one.info.setting().max(other.info.setting())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `ADDRESS/BITS`, then any of: a mode, `upgraded`, `old`, `from=ADDRESS`, `has=ADDRESS`.
-    fn node(text: &str) -> (IpAddr, NodeMeshInfo) {
+    /// `ADDRESS/BITS`, then any of: a mode, `upgraded`, `old`, `from=ADDRESS`, `has=ADDRESS`, `plain=PEERS`. Without
+    /// `plain`, the node is from before version 0.6.0.
+    fn node(name: &str, text: &str) -> MeshNode {
         let mut words = text.split(' ');
         let subnet = words.next().unwrap();
         let address: IpAddr = subnet.split('/').next().unwrap().parse().unwrap();
@@ -193,18 +243,48 @@ mod tests {
         for word in words {
             match word.split_once('=') {
                 Some(("from", from)) => caller = from.parse().unwrap(),
+                Some(("plain", peers)) => {
+                    info.plain_peers = Some(peers.split_terminator(',').map(Into::into).collect())
+                }
                 Some((_, own)) => info.local.push(own.parse().unwrap()),
-                None if word == "old" => return (address, NodeMeshInfo::parse("")),
+                None if word == "old" => return MeshNode { name: name.into(), address, info: NodeMeshInfo::parse("") },
                 None if word == "upgraded" => info.upgraded = true,
                 None => info.encryption = Some(word.parse().unwrap()),
             }
         }
         info.observe(Some(address), Some(caller));
-        (address, NodeMeshInfo::parse(&info.to_annotation()))
+        MeshNode { name: name.into(), address, info: NodeMeshInfo::parse(&info.to_annotation()) }
     }
 
     #[test]
-    fn both_nodes_of_a_pair_agree_on_encryption() {
+    fn a_pair_encrypts_unless_both_settings_decline_or_it_awaits_a_handshake() {
+        for (one, other, expected) in [
+            ("plain=", "plain=", "encrypted"),
+            ("plain=", "old", "encrypted"),
+            ("plain= never", "plain=", "encrypted"),
+            ("plain= never", "plain= never", "plain"),
+            ("plain= between-links", "plain= never", "plain"),
+            ("plain=* between-links", "plain=* between-links", "plain"),
+            ("plain=*", "upgraded", "awaits"),
+            ("plain=b never", "plain=*", "awaits"),
+            ("plain=b,c", "plain=a", "awaits"),
+            ("plain=c", "plain=a", "encrypted"),
+            ("plain=c upgraded", "plain=* upgraded", "encrypted"),
+            ("plain=* pods", "plain=*", "encrypted"),
+        ] {
+            let a = node("a", &format!("10.0.0.1/24 {one}"));
+            let b = node("b", &format!("10.0.0.2/24 {other}"));
+            let state = |from, to| match (is_encrypted(from, to), awaits_handshake(from, to)) {
+                (true, _) => "encrypted",
+                (false, true) => "awaits",
+                (false, false) => "plain",
+            };
+            assert_eq!([state(&a, &b), state(&b, &a)], [expected; 2], "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn nodes_of_an_earlier_release_agree_on_encryption() {
         for (one, other, expected) in [
             ("10.0.0.1/24", "10.0.0.2/24", false),
             ("10.0.0.1/24", "10.0.1.2/24", true),
@@ -224,8 +304,8 @@ mod tests {
             ("10.0.0.1/24 from=fd01::1 has=fd01::1", "10.0.0.2/24", true),
             ("2001:db8::1/64 never", "2001:db8::2/64 never", true),
         ] {
-            let (a, b) = (node(one), node(other));
-            let both = [is_encrypted((a.0, &a.1), (b.0, &b.1)), is_encrypted((b.0, &b.1), (a.0, &a.1))];
+            let (a, b) = (node("a", one), node("b", other));
+            let both = [is_encrypted(&a, &b), is_encrypted(&b, &a)];
             assert_eq!(both, [expected; 2], "{one} and {other}");
         }
     }
@@ -241,8 +321,11 @@ mod tests {
             (format!(r#"{ABLE},"fallbacks":["b"]"#), r#""key":"of 0.2.0""#.to_owned(), false),
             (format!(r#"{ABLE},"fallbacks":["b"],"upgraded":true"#), format!(r#"{ABLE},"encryption":"never""#), false),
         ] {
-            let [a, b] = [&one, &other].map(|fields| NodeMeshInfo::parse(&format!("{{{fields}}}")));
-            let both = [falls_back(("a", &a), ("b", &b)), falls_back(("b", &b), ("a", &a))];
+            let [a, b] = [("a", &one), ("b", &other)].map(|(name, fields)| MeshNode {
+                info: NodeMeshInfo::parse(&format!("{{{fields}}}")),
+                ..node(name, "10.0.0.1/24")
+            });
+            let both = [falls_back(&a, &b), falls_back(&b, &a)];
             assert_eq!(both, [expected; 2], "{one} and {other}");
         }
     }
@@ -256,8 +339,8 @@ mod tests {
             ("10.0.0.1/24 from=192.0.2.9", "10.0.0.2/24 from=192.0.2.1", false),
             ("192.0.2.7/24 never", "10.0.0.2/24 from=192.0.2.1 never", false),
         ] {
-            let sender = NodeMeshInfo { filters_uplinks: true, ..node(from).1 };
-            let (address, receiver) = node(to);
+            let sender = NodeMeshInfo { filters_uplinks: true, ..node("a", from).info };
+            let MeshNode { address, info: receiver, .. } = node("b", to);
             let receiver = NodeMeshInfo { tunnels_host: true, ..receiver };
             assert_eq!(tunnels_to_host(&sender, (address, &receiver)), expected, "{from} to {to}");
         }
@@ -265,8 +348,10 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_does_not_turn_encryption_off() {
-        let effective = |text| NodeMeshInfo::parse(text).effective_encryption();
-        assert_eq!(effective(r#"{"encryption":"later"}"#), PodEncryption::Always);
-        assert_eq!(effective("{"), PodEncryption::BetweenLinks);
+        let peer = node("b", "10.0.0.2/24 never");
+        for text in [r#"{"encryption":"later"}"#, "{"] {
+            let unreadable = MeshNode { info: NodeMeshInfo::parse(text), ..node("a", "10.0.0.1/24") };
+            assert!(is_encrypted(&unreadable, &peer), "{text}");
+        }
     }
 }

@@ -5,6 +5,7 @@
 mod backups;
 mod certificates;
 mod evictions;
+mod plain_traffic;
 mod releases;
 mod users;
 mod volumes;
@@ -156,6 +157,7 @@ pub fn symptoms(view: &View, now: Timestamp) -> Vec<Symptom> {
     found.extend(recent_outage(view, now));
     found.extend(stopped_reboot(view));
     found.extend(evictions::symptoms(view, now));
+    found.extend(plain_traffic::symptoms(view));
     found.extend(releases::symptoms(view, now));
     found.extend(volumes::symptoms(view, now));
     found.extend(backups::symptoms(view, now));

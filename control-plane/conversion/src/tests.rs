@@ -74,7 +74,7 @@ fn a_node_of_the_first_release_neither_encrypts_nor_filters() {
         let view = converted(&state(level, &nodes));
 
         let info = NodeMeshInfo::parse(annotations(&view, &old)[MESH_ANNOTATION].as_str().unwrap());
-        assert_eq!((info.effective_encryption(), info.filters_uplinks), (PodEncryption::Never, false));
+        assert_eq!((info.encryption_before_upgrade(), info.filters_uplinks), (PodEncryption::Never, false));
         assert_eq!(annotations(&view, &reported), own);
     }
     assert_eq!(annotations(&converted(&state(3, &[(&old, json!({}))])), &old), Value::Null);

@@ -240,9 +240,15 @@ impl Nodes for NodeService {
         if !self.hub.is_connected(&node) {
             return Err(Status::unavailable("the node has no session with this server"));
         }
-        let CheckPeersRequest { silent, sets_fallbacks, fallbacks } = request.into_inner();
+        let CheckPeersRequest { silent, sets_fallbacks, fallbacks, sets_plain_peers, plain_peers } =
+            request.into_inner();
         let view = self.store.view();
         if sets_fallbacks && let Some(change) = mesh::set_fallbacks(&view, &session_user(&node), &node, &fallbacks) {
+            self.store.submit(vec![change]).await.map_err(refused)?;
+        }
+        if sets_plain_peers
+            && let Some(change) = mesh::set_plain_peers(&view, &session_user(&node), &node, &plain_peers)
+        {
             self.store.submit(vec![change]).await.map_err(refused)?;
         }
         let is_ready = |peer: &Arc<Object>| peer.node_facts().health == NodeReadiness::Ready;

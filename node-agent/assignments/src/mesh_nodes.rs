@@ -4,9 +4,8 @@ use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 
 use copepod_api::{
     cidr::{self, Ipv4Net},
-    node::mesh::NodeMeshInfo,
+    node::mesh::{MeshNode, NodeMeshInfo},
 };
-use copepod_interfaces::MeshNode;
 use copepod_proto::nodes::{Delta, Peer};
 use imbl::OrdMap;
 use prost::Message;

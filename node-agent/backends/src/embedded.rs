@@ -16,6 +16,7 @@ mod network_policies;
 mod path_faults;
 mod path_ledger;
 mod path_survey;
+mod plain_peers;
 mod port_scopes;
 mod proxy_health;
 mod published_ports;

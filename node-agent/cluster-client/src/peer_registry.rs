@@ -1,4 +1,4 @@
-//! Asks the leader which other nodes are alive, and has it publish this node's fallbacks.
+//! Asks the leader which other nodes are alive, and has it publish this node's fallbacks and plain peers.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,6 +28,11 @@ impl PeerRegistry for ApiClient {
 
     async fn publish_fallbacks(&self, fallbacks: BTreeSet<String>) -> Result<(), BackendError> {
         let fallbacks = fallbacks.into_iter().collect();
-        call(self, CheckPeersRequest { silent: Vec::new(), sets_fallbacks: true, fallbacks }).await.map(drop)
+        call(self, CheckPeersRequest { sets_fallbacks: true, fallbacks, ..Default::default() }).await.map(drop)
+    }
+
+    async fn publish_plain_peers(&self, peers: BTreeSet<String>) -> Result<(), BackendError> {
+        let plain_peers = peers.into_iter().collect();
+        call(self, CheckPeersRequest { sets_plain_peers: true, plain_peers, ..Default::default() }).await.map(drop)
     }
 }

@@ -72,6 +72,8 @@ pub trait PeerRegistry: Send + Sync + 'static {
     async fn alive(&self, silent: Vec<String>) -> Result<BTreeSet<String>, BackendError>;
     /// Replaces the fallbacks in this node's `NodeMeshInfo`.
     async fn publish_fallbacks(&self, fallbacks: BTreeSet<String>) -> Result<(), BackendError>;
+    /// Replaces its plain peers. The leader ignores that until the upgrade is finalized.
+    async fn publish_plain_peers(&self, peers: BTreeSet<String>) -> Result<(), BackendError>;
 }
 
 #[tonic::async_trait]

@@ -11,7 +11,7 @@ use copepod_api::{
     backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE, host_data::AWAITED_PATHS_ANNOTATION},
     cidr::Ipv4Net,
     compose::{SERVICE_LABEL, port_scopes::PortScopes},
-    node::mesh::NodeMeshInfo,
+    node::mesh::MeshNode,
 };
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{RouteEntry, TlsCertificate};
@@ -191,20 +191,6 @@ impl PodCidrRoutes {
         let Some((range, address)) = self.own else { return BTreeSet::new() };
         let ipv4 = (address != range.network()).then_some(IpAddr::V4(address));
         self.mesh.get(&range).into_iter().flat_map(|own| own.addresses()).chain(ipv4).collect()
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MeshNode {
-    pub name: String,
-    pub address: IpAddr,
-    pub info: NodeMeshInfo,
-}
-
-impl MeshNode {
-    /// Those of its machine, at most one of each family.
-    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        [self.address].into_iter().chain(self.info.ipv6.map(IpAddr::V6))
     }
 }
 

@@ -9,7 +9,7 @@ mod kernel;
 use std::{
     fs::File,
     io,
-    net::{IpAddr, Ipv6Addr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     os::fd::AsRawFd,
 };
 
@@ -24,6 +24,7 @@ use rtnetlink::{
         route::{RouteAttribute, RouteMetric, RouteScope},
     },
 };
+use socket2::{Domain, Socket, Type};
 
 pub use self::kernel::{KernelWireguard, WireguardKey, WireguardPeerStats};
 pub use crate::routing::WIREGUARD_PORT as PORT;
@@ -175,4 +176,12 @@ pub async fn set_path_mtu(interface: WireguardInterface, range: Ipv4Net, mtu: Op
 /// Whether the node with the pod range `other` answers a probe of this size from the node with the range `own`.
 pub async fn answers(own: Ipv4Net, other: Ipv4Net, size: u32) -> bool {
     probe::any_answers(probe::address(own), vec![probe::address(other)], size).await
+}
+
+/// Sends a packet through WireGuard to the node with this pod range, even if its pods have a plain route. The packet
+/// starts a handshake, and gets no answer.
+pub fn start_handshake(other: Ipv4Net) -> io::Result<()> {
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), None)?;
+    socket.bind_device(Some(NAME.as_bytes()))?;
+    socket.send_to(&[0], &SocketAddr::from((probe::address(other), probe::PORT)).into()).map(drop)
 }

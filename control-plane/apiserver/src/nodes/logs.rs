@@ -15,7 +15,10 @@ use serde_json::Value;
 use crate::{
     auth::authorization,
     frontend::ApiFrontend,
-    nodes::{masked_logs, streams::one_way_websocket::{self, send_over_websocket}},
+    nodes::{
+        masked_logs,
+        streams::one_way_websocket::{self, send_over_websocket},
+    },
     objects::read,
     requests::{
         leader_forwarding::{self, StreamForwardOutcome},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
-    Key, Object, Request, User,
+    Gate, Key, Object, Request, User,
     k8s_openapi::api::core::v1::Node,
     node::mesh::{ALL_PEERS, FALLBACKS_MAX, MESH_ANNOTATION, NodeMeshInfo},
     resource::NODES,
@@ -40,6 +40,10 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
     // The default is the same for all nodes of a cluster, so one that joins takes it from any other.
     let model = stored.clone().or_else(|| view.objects(&NODES, None).find_map(|node| stored_info(node)));
     info.filters_uplinks = model.is_none_or(|model| model.filters_uplinks);
+    info.plain_peers = match &stored {
+        Some(stored) => stored.plain_peers.clone(),
+        None => (view.level() >= Gate::EncryptedSubnets.level()).then(BTreeSet::new),
+    };
     info.upgraded = stored.is_some_and(|stored| stored.upgraded);
     if let Some(annotations) = reported.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.insert(MESH_ANNOTATION.to_owned(), info.to_annotation().into());
@@ -47,18 +51,42 @@ pub fn complete(view: &View, name: &str, caller: Option<IpAddr>, reported: &mut 
     Ok(())
 }
 
-/// The request that replaces the fallbacks of a node; `None` if nothing changes. Names of no node are left out.
+/// The request that replaces the fallbacks of a node; `None` if nothing changes.
 pub fn set_fallbacks(view: &View, user: &User, name: &str, wanted: &[String]) -> Option<Request> {
-    let node = view.object(&Key::new(NODES, "", name))?;
-    let stored = NodeMeshInfo::parse(node.meta.annotations.get(MESH_ANNOTATION)?);
-    let is_peer = |peer: &&String| *peer == ALL_PEERS || view.object(&Key::new(NODES, "", peer.as_str())).is_some();
-    let fallbacks: BTreeSet<String> = wanted.iter().take(FALLBACKS_MAX).filter(is_peer).cloned().collect();
-    if fallbacks == stored.fallbacks {
+    change(view, user, name, |info| info.fallbacks = known_peers(view, wanted))
+}
+
+/// The request that shrinks the plain peers of a node; `None` if nothing changes. A pair never returns to plain text.
+pub fn set_plain_peers(view: &View, user: &User, name: &str, wanted: &[String]) -> Option<Request> {
+    if view.level() < Gate::EncryptedSubnets.level() {
         return None;
     }
-    let annotation = NodeMeshInfo { fallbacks, ..stored }.to_annotation();
+
+    change(view, user, name, |info| {
+        let peers = known_peers(view, wanted);
+        if peers.iter().all(|peer| info.has_plain_peer(peer)) {
+            info.plain_peers = Some(peers);
+        }
+    })
+}
+
+/// Leaves out the names of no node.
+fn known_peers(view: &View, names: &[String]) -> BTreeSet<String> {
+    let is_peer = |peer: &&String| *peer == ALL_PEERS || view.object(&Key::new(NODES, "", peer.as_str())).is_some();
+    names.iter().take(FALLBACKS_MAX).filter(is_peer).cloned().collect()
+}
+
+fn change(view: &View, user: &User, name: &str, edit: impl FnOnce(&mut NodeMeshInfo)) -> Option<Request> {
+    let node = view.object(&Key::new(NODES, "", name))?;
+    let stored = NodeMeshInfo::parse(node.meta.annotations.get(MESH_ANNOTATION)?);
+    let mut changed = stored.clone();
+    edit(&mut changed);
+    if changed == stored {
+        return None;
+    }
+
     // A new session may write the annotation meanwhile.
-    let metadata =
-        json!({"resourceVersion": node.revision.0.to_string(), "annotations": {MESH_ANNOTATION: annotation}});
+    let annotations = json!({MESH_ANNOTATION: changed.to_annotation()});
+    let metadata = json!({"resourceVersion": node.revision.0.to_string(), "annotations": annotations});
     Some(Request::merge::<Node>(user, "", name, json!({"metadata": metadata})))
 }

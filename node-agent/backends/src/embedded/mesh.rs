@@ -1,22 +1,25 @@
 //! The agent's side of the WireGuard mesh: which nodes are its peers, and the process that serves them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use copepod_api::{
     CollectMap,
     cidr::Ipv4Net,
-    node::mesh::{NodeMeshInfo, PodEncryption, falls_back, is_encrypted},
+    node::mesh::{MeshNode, NodeMeshInfo, PodEncryption, awaits_handshake, falls_back, is_encrypted},
 };
-use copepod_base::task;
+use copepod_base::{lock, task};
 use copepod_daemons::{ControlLink, MESH_SOCKET};
-use copepod_interfaces::{MeshNode, PodCidrRoutes};
+use copepod_interfaces::PodCidrRoutes;
 use copepod_mesh::{MeshConfig, MeshNodeConfig, MeshPath, MeshPeer, MeshReport, MeshRequest};
 use copepod_network::{
     standby_range,
@@ -38,7 +41,7 @@ const SERVE_MAX: Duration = Duration::from_secs(1);
 pub struct NodeSplit {
     /// With the standby range of each peer that has fallen back to WireGuard.
     pub plain: BTreeMap<Ipv4Net, Ipv4Addr>,
-    /// Also those without a key, whose pods are not reached at all.
+    /// Also those without a key, whose pods are not reached at all, and plain peers that await a handshake.
     pub encrypted: Vec<MeshPeer>,
 }
 
@@ -52,6 +55,10 @@ pub struct MeshManager {
     /// `None` until the agent knows the other nodes. So long a process that runs is left alone.
     wanted: watch::Sender<Option<Wanted>>,
     status: watch::Receiver<MeshStatus>,
+    /// The peers that WireGuard has only for a handshake. Their pods are still reached in plain text.
+    on_trial: Mutex<BTreeSet<String>>,
+    /// Whether the pods of any node are reached through WireGuard.
+    is_needed: AtomicBool,
 }
 
 /// `None` if no process is needed, and an error if the interface is missing.
@@ -86,7 +93,17 @@ impl MeshManager {
         let ((wanted, receiver), (sender, status)) = (watch::channel(None), watch::channel(MeshStatus::default()));
         task::essential_until_done("mesh supervisor", process.keep(receiver, sender));
         let (node, data_dir, encryption) = (config.name.clone(), config.data_dir.clone(), config.settings.encryption);
-        Ok(MeshManager { node, data_dir, socket, public_key, encryption, wanted, status })
+        Ok(MeshManager {
+            node,
+            data_dir,
+            socket,
+            public_key,
+            encryption,
+            wanted,
+            status,
+            on_trial: Mutex::default(),
+            is_needed: AtomicBool::new(false),
+        })
     }
 
     /// What this node publishes.
@@ -118,15 +135,20 @@ impl MeshManager {
         }
         own.info.encryption = self.encryption.or(own.info.encryption);
         let mut split = NodeSplit::default();
+        let mut on_trial = BTreeSet::new();
         let mut place = |range: Ipv4Net, node: &MeshNode| {
             if let IpAddr::V4(address) = node.address
-                && !is_encrypted((own.address, &own.info), (node.address, &node.info))
+                && !is_encrypted(&own, node)
             {
-                if !falls_back((&own.name, &own.info), (&node.name, &node.info)) {
+                if falls_back(&own, node) {
+                    split.plain.insert(standby_range(range), address);
+                } else {
                     split.plain.insert(range, address);
-                    return;
+                    if own.info.plain_peers.is_none() || node.info.key.is_empty() || !awaits_handshake(&own, node) {
+                        return;
+                    }
+                    on_trial.insert(node.name.clone());
                 }
-                split.plain.insert(standby_range(range), address);
             }
             split.encrypted.push(MeshPeer {
                 name: node.name.clone(),
@@ -142,7 +164,16 @@ impl MeshManager {
         nodes.mesh.iter().filter(|(other, _)| **other != range).for_each(|(range, node)| place(*range, node));
         let others = nodes.others.iter().filter(|(range, _)| !nodes.mesh.contains_key(*range));
         others.for_each(|(range, address)| place(*range, &unknown(*address)));
+        self.is_needed.store(on_trial.is_empty() || split.encrypted.len() > on_trial.len(), Ordering::Relaxed);
+        *lock(&self.on_trial) = on_trial;
         split
+    }
+
+    /// The peers that have recently been heard without a relay.
+    pub fn direct_peers(&self) -> Vec<String> {
+        let status = self.status.borrow();
+        let direct = status.report.peers.iter().filter(|peer| matches!(peer.path, MeshPath::Direct(_)));
+        direct.map(|peer| peer.name.clone()).collect()
     }
 
     /// Has the process serve these peers. Without an interface, it is stopped.
@@ -167,7 +198,7 @@ impl MeshManager {
     /// Why WireGuard cannot reach some peers whatever the network does, with the cure.
     pub fn fault(&self) -> Option<String> {
         let status = self.status.borrow();
-        if let Some(error) = &status.error {
+        if let Some(error) = status.error.as_ref().filter(|_| self.is_needed.load(Ordering::Relaxed)) {
             return Some(format!("pods cannot reach nodes that need encryption: {error}"));
         }
         let Some(Ok(Some(config))) = &status.served else { return None };
@@ -183,18 +214,21 @@ impl MeshManager {
     pub fn silence(&self, is_down: impl Fn(&str) -> bool) -> Option<String> {
         let status = self.status.borrow();
         let Some(Ok(Some(_))) = &status.served else { return None };
-        describe_silence(&status.report, is_down)
+        describe_silence(&status.report, |peer| is_down(peer) || lock(&self.on_trial).contains(peer))
     }
 
     /// The peers after a probe, for `copepod why`.
     pub async fn probe(&self) -> (Vec<Value>, MeshReport) {
         let asked = async { MeshRequest::Probe.send(&mut ControlLink::connect(&self.socket).await?).await };
-        let report = asked.await.unwrap_or_default();
+        let mut report = asked.await.unwrap_or_default();
+        let on_trial = lock(&self.on_trial).clone();
+        report.peers.retain(|peer| !on_trial.contains(&peer.name));
+
         let status = self.status.borrow();
         let Some(Ok(Some(config))) = &status.served else { return (Vec::new(), MeshReport::default()) };
         let encryption = if config.node.interface.is_kernel { "WireGuard" } else { "WireGuard (userspace)" };
         let reported: BTreeMap<&str, _> = report.peers.iter().map(|peer| (peer.name.as_str(), peer)).collect_map();
-        let peers = config.peers.iter().map(|wanted| {
+        let peers = config.peers.iter().filter(|wanted| !on_trial.contains(&wanted.name)).map(|wanted| {
             let peer = reported.get(wanted.name.as_str());
             let path = match peer.map(|peer| &peer.path) {
                 Some(MeshPath::Idle) => "idle".to_owned(),

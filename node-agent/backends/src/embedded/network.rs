@@ -38,7 +38,7 @@ use super::{
     machine_ports::{self, requests},
     mesh::{MeshManager, describe_silence},
     path_survey::PathSurvey,
-    port_scopes,
+    plain_peers, port_scopes,
     proxy_health::ProxyHealthServer,
     published_ports::PublishedPorts,
     services::protocol,
@@ -532,6 +532,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                 }
             }
         };
+        let switch = plain_peers::switch(&self.mesh, leader.clone(), || self.survey.nodes());
         let survey = async {
             if self.probe_mtu.is_some() {
                 let has_server = || matches!(*self.connection_state.borrow(), AgentConnectionState::Connected { .. });
@@ -542,7 +543,16 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         let changed = tokio::sync::Notify::new();
         let reports = self.node.watch_routing(|| changed.notify_one());
         let repairs = self.repair_routing(&changed);
-        tokio::join!(self.node.keep(), reports, repairs, self.announcer.run(), self.watch_ports(), follow, survey);
+        tokio::join!(
+            self.node.keep(),
+            reports,
+            repairs,
+            self.announcer.run(),
+            self.watch_ports(),
+            follow,
+            survey,
+            switch
+        );
     }
 
     fn silent_ranges(&self) -> Vec<IpNet> {

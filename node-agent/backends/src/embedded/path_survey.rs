@@ -14,10 +14,10 @@ use std::{
 
 use copepod_api::{
     cidr::{IpNet, Ipv4Net},
-    node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, can_fall_back, falls_back, is_encrypted},
+    node::mesh::{ALL_PEERS, CHECKED_PEERS_MAX, MeshNode, can_fall_back, falls_back, is_encrypted},
 };
 use copepod_base::lock;
-use copepod_interfaces::{MeshNode, PeerRegistry, PodCidrRoutes};
+use copepod_interfaces::{PeerRegistry, PodCidrRoutes};
 use copepod_network::{NetworkCondition, NetworkLayout, NodeNetwork, PathMeasurement, PathProbeTarget};
 use tokio::time::MissedTickBehavior;
 
@@ -60,12 +60,12 @@ fn peers_of(nodes: &PodCidrRoutes) -> Option<(&MeshNode, Vec<SurveyedPeer>)> {
     let own = nodes.mesh.get(&own_range)?;
     let ring = nodes.mesh.range(own_range..).skip(1).chain(nodes.mesh.range(..own_range));
     let peers = ring.map(|(range, node)| {
-        let must_encrypt = is_encrypted((own.address, &own.info), (node.address, &node.info));
+        let must_encrypt = is_encrypted(own, node);
         SurveyedPeer {
             name: node.name.clone(),
             target: PathProbeTarget { range: *range, mtu: node.info.probe_mtu, has_ipv6: node.info.probes_ipv6 },
-            is_encrypted: must_encrypt || falls_back((&own.name, &own.info), (&node.name, &node.info)),
-            can_fall_back: !must_encrypt && can_fall_back(&own.info, &node.info),
+            is_encrypted: must_encrypt || falls_back(own, node),
+            can_fall_back: !must_encrypt && can_fall_back(own, node),
         }
     });
     Some((own, peers.collect()))
@@ -78,6 +78,10 @@ fn is_judged(peer: &SurveyedPeer) -> bool {
 impl PathSurvey {
     pub fn set_nodes(&self, nodes: &PodCidrRoutes) {
         lock(&self.nodes).clone_from(nodes);
+    }
+
+    pub fn nodes(&self) -> PodCidrRoutes {
+        lock(&self.nodes).clone()
     }
 
     /// The pod range of a peer.

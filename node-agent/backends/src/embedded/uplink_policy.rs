@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use copepod_api::node::mesh::{PodEncryption, tunnels_to_host};
-use copepod_interfaces::{MeshNode, PodCidrRoutes};
+use copepod_api::node::mesh::{MeshNode, PodEncryption, tunnels_to_host};
+use copepod_interfaces::PodCidrRoutes;
 use copepod_network::{NetworkLayout, UplinkPolicy};
 
 #[derive(Clone, Copy, Default)]
