@@ -44,8 +44,10 @@ use copepod_api::{
         NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL,
         networks::{NETWORKS_ANNOTATION, NetworkMembership},
         pod_template,
+        port_scopes::{PORT_SCOPES_ANNOTATION, PortScopes},
     },
     json::list,
+    port_claims::ProtocolPort,
     pushed_images,
 };
 use serde_json::{Value, json};
@@ -100,6 +102,8 @@ struct Project<'a> {
     memberships: BTreeMap<String, BTreeSet<NetworkMembership>>,
     /// By Service: the ports that its pods are known to listen on.
     exposed: BTreeMap<String, Value>,
+    /// By Service: the scopes of its pods' host ports.
+    host_port_scopes: BTreeMap<String, PortScopes>,
     /// The workloads that get new pods even if no `VOLUME` of an image gets a PVC.
     replaced: BTreeSet<String>,
     /// The services whose Job is replaced even if its values stay in its spec.
@@ -119,6 +123,8 @@ struct Pod<'a> {
     secret_values: secret_values::SecretValues,
     /// Two of them must not run at once, as they would write the same files or need the same port.
     is_exclusive: bool,
+    /// The ports of its containers that anybody can reach, each with its item of `ports`.
+    public_ports: Vec<(ProtocolPort, &'a YamlNode)>,
     /// Of the content of the ConfigMaps and Secrets that are made for it.
     configuration: Sha256,
 }
@@ -159,6 +165,7 @@ fn convert_once(
         written_names,
         memberships: BTreeMap::new(),
         exposed,
+        host_port_scopes: BTreeMap::new(),
         replaced,
         changed_jobs,
         steps,
@@ -233,6 +240,7 @@ impl<'a> Project<'a> {
             container: Value::Null,
             secret_values: Default::default(),
             is_exclusive: false,
+            public_ports: Vec::new(),
             configuration: Sha256::new(),
         };
         for member in self.members(service) {
@@ -273,6 +281,9 @@ impl<'a> Project<'a> {
             let memberships = Vec::from_iter(self.memberships.remove(name).unwrap_or_default());
             if let Some(networks) = NetworkMembership::format_list(&memberships) {
                 made.object["metadata"]["annotations"][NETWORKS_ANNOTATION] = json!(networks);
+            }
+            if let Some(scopes) = self.host_port_scopes.get(name).and_then(PortScopes::to_annotation) {
+                made.object["metadata"]["annotations"][PORT_SCOPES_ANNOTATION] = json!(scopes);
             }
             if let Some(ports) = self.exposed.remove(name).filter(|ports| !ports.is_null()) {
                 made.object["spec"]["ports"] = ports;

@@ -168,6 +168,10 @@ pub struct ComposeProject<'a> {
     pub is_portable: bool,
     /// The cluster has not reached `Gate::LongerGracePeriod`.
     pub keeps_docker_grace_period: bool,
+    /// Why the cluster cannot keep a port private yet, if it has not reached `Gate::PrivatePorts`.
+    pub private_ports_refusal: Option<&'a str>,
+    /// The files are those of a release, which is converted again for a rollback or for other variables.
+    pub is_replayed: bool,
 }
 
 /// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.

@@ -6,6 +6,7 @@ mod builds;
 mod grace_period;
 mod lifecycle;
 mod machine;
+mod ports;
 mod secrecy;
 mod sharing;
 mod sites;
@@ -232,12 +233,13 @@ services:
 
 #[test]
 fn a_port_is_published_no_wider_than_it_says() {
-    let all = web("ports: ['80-81:90-91/udp', 3000, '127.0.0.1:5432:5432', {target: 1, published: 2}]", "");
+    let all = web("ports: ['0.0.0.0:80-81:90-91/udp', '0.0.0.0::3000', '127.0.0.1:5432:5432', {target: 1, published: 443}, 7]", "");
     let ports = &all["Service/web-published"]["spec"]["ports"];
     assert_eq!(ports.as_array().unwrap().len(), 3);
     assert_eq!(ports[1], json!({"name": "udp-81", "port": 81, "targetPort": 91, "protocol": "UDP"}));
     assert_eq!(all["Service/web-node-ports"]["spec"]["ports"][0]["port"], 3000);
     assert_eq!(container(&all)["ports"][0]["hostIP"], "127.0.0.1");
+    assert!(all["warnings"][0].as_str().unwrap().contains("this port is not published"), "{all}");
 }
 
 #[test]

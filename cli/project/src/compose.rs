@@ -227,6 +227,8 @@ impl ProjectInput {
             ComposeProject { builds, is_portable, pruned_set, live, image_volumes, salt, ..self.recording.described() };
         project.keeps_docker_grace_period = self.stored.keeps_docker_grace_period;
         project.skipped_jobs = &self.stored.skipped_jobs;
+        project.private_ports_refusal = self.stored.private_ports_refusal.as_deref().filter(|_| !is_lenient);
+        project.is_replayed = self.edited.is_some();
         project.prunable_services = self.prunable_services.clone();
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {

@@ -1,11 +1,23 @@
 //! Published ports: Services that lead to a pod from outside, or ports of its node.
+//!
+//! Most files were written for a laptop, and publish their database. So a port is public only if it has a public
+//! address such as `0.0.0.0`, or is published as 80 or 443 without an address.
 
-use std::{net::IpAddr, ops::RangeInclusive};
+use std::{collections::BTreeSet, net::IpAddr, ops::RangeInclusive};
 
+use copepod_api::{
+    compose::{
+        PROJECT_LABEL,
+        port_scopes::{PORT_SCOPES_ANNOTATION, PortScope, PortScopes, is_public},
+        published_ports::{PortBinding, PublishedPort, WEB_PORTS},
+    },
+    persistent_volumes::WrittenVolume,
+    port_claims::{self, ProtocolPort},
+};
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, list, push};
-use crate::{Checked, tree::YamlNode};
+use super::{Pod, Project, dns_label, list, push, replacement};
+use crate::{Checked, ComposeProject, tree::YamlNode};
 
 /// Each port of a range is an entry of a Service, and of every node's tables.
 const RANGE_MAX: usize = 1024;
@@ -15,7 +27,7 @@ const EXPOSED_MAX: usize = 100;
 
 /// An item of `ports`, in either syntax.
 struct Mapping {
-    /// `None` for all addresses.
+    /// As it is written, so it may be `0.0.0.0`.
     address: Option<IpAddr>,
     /// `None` for any port.
     published: Option<RangeInclusive<u16>>,
@@ -25,68 +37,226 @@ struct Mapping {
     is_local: bool,
 }
 
-/// Returns the ports of the pod that are open to everybody, as network policies name them.
+/// One port of a mapping.
+struct SinglePort<'a> {
+    item: &'a YamlNode,
+    binding: PortBinding,
+    /// As in `PortScopes`.
+    key: ProtocolPort,
+    target: u16,
+    /// The scope that the file asks for, or `None` at a loopback address.
+    scope: Option<PortScope>,
+}
+
+/// The ports of one Service, or the host ports of a pod.
+#[derive(Default)]
+struct PortGroup {
+    entries: Value,
+    scopes: PortScopes,
+    has_public_port: bool,
+    /// A public port has `mode: ingress`.
+    needs_all_nodes: bool,
+}
+
+/// Returns the published ports of the pod, as network policies name them.
 pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<Value> {
     let service = pod.service;
     expose(project, pod)?;
-    let (mut open, mut balanced, mut any) = (Value::Null, Value::Null, Value::Null);
+    let mut open = Value::Null;
     if service.text_at("network_mode")? == Some("host") {
         return Ok(open);
     }
+
+    let ports = single_ports(project, service)?;
+    let running = if ports.is_empty() { Vec::new() } else { running_ports(project) };
+    let [mut fixed, mut random, mut host] = [(); 3].map(|()| PortGroup::default());
+    for mut port in ports {
+        if !adapt_to_cluster(project, pod, &running, &mut port)? {
+            continue;
+        }
+
+        let SinglePort { item, binding, key: (protocol, number), target, scope } = port;
+        push(&mut open, json!({"port": target, "protocol": protocol}));
+        let name = format!("{}-{number}", protocol.to_lowercase());
+        let mut entry = json!({"name": name, "port": number, "targetPort": target, "protocol": protocol});
+        let group = match binding {
+            PortBinding::NodePort => &mut random,
+            PortBinding::Fixed => match project.published.insert((number, protocol.to_owned()), &service.key) {
+                Some(other) if *other != *service.key => {
+                    return Err(item.message(format!("{other} also publishes {number}")));
+                }
+                _ => &mut fixed,
+            },
+            PortBinding::Host(address) => {
+                entry = json!({"containerPort": target, "hostPort": number, "protocol": protocol});
+                address.into_iter().for_each(|address| entry["hostIP"] = json!(address.to_string()));
+                &mut host
+            }
+        };
+
+        push(&mut group.entries, entry);
+        group.scopes.0.extend(scope.map(|scope| ((protocol, number), scope)));
+        if scope != Some(PortScope::Private) && !is_loopback(binding) {
+            group.has_public_port = true;
+            group.needs_all_nodes |= item.is_map() && item.text_at("mode")? == Some("ingress");
+            pod.public_ports.push(((protocol, target), item));
+        }
+    }
+
+    for entry in list(&host.entries) {
+        push(&mut pod.spec["containers"][0]["ports"], entry.clone());
+        pod.is_exclusive = true;
+    }
+    project.host_port_scopes.insert(pod.name.clone(), host.scopes);
+
+    let balancer = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
+    add_service(project, pod, PortBinding::Fixed, balancer, fixed)?;
+    add_service(project, pod, PortBinding::NodePort, json!({"type": "NodePort"}), random)?;
+    Ok(open)
+}
+
+/// Refuses the settings with which anybody reaches a guarded port without passing the gateway.
+pub(super) fn refuse_direct_access(pod: &Pod, port: u16) -> Checked {
+    let why = format!("clients could reach port {port} directly, without the access rules in the labels");
+    if pod.service.text_at("network_mode")? == Some("host") {
+        return Err(pod.service.require("network_mode")?.message(format!("{why}; remove this key")));
+    }
+
+    match pod.public_ports.iter().find(|(target, _)| *target == ("TCP", port)) {
+        Some((_, item)) => {
+            Err(item.message(format!("{why}, because this port is public; use `expose` instead, or a private port")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns each port of a service's `ports`, with the scope that the file asks for.
+fn single_ports<'a>(project: &mut Project<'a>, service: &'a YamlNode) -> Checked<Vec<SinglePort<'a>>> {
+    let mut ports = Vec::new();
     for item in service.items("ports")? {
-        let Mapping { address, mut published, targets, protocol, is_local } = parse(item)?;
+        let Mapping { address: written, mut published, targets, protocol, is_local } = parse(item)?;
+        let address = written.filter(|address| !address.is_unspecified());
         if address.is_some_and(|address| address.is_ipv6() || published.is_none()) {
             project.warn(item, "ignored: publishing on a specific address requires IPv4 and a fixed port");
             continue;
         }
+
         for target in targets {
-            push(&mut open, json!({"port": target, "protocol": protocol}));
-            let entry = |port: u16| {
-                let name = format!("{}-{port}", protocol.to_lowercase());
-                json!({"name": name, "port": port, "targetPort": target, "protocol": protocol})
+            let number = published.as_mut().and_then(Iterator::next);
+            let binding = match number {
+                None => PortBinding::NodePort,
+                Some(_) if is_local || address.is_some() => PortBinding::Host(address),
+                Some(_) => PortBinding::Fixed,
             };
-            match published.as_mut().and_then(Iterator::next) {
-                None => push(&mut any, entry(target)),
-                Some(port) if is_local || address.is_some() => {
-                    let mut entry = json!({"containerPort": target, "hostPort": port, "protocol": protocol});
-                    address.into_iter().for_each(|address| entry["hostIP"] = json!(address.to_string()));
-                    push(&mut pod.spec["containers"][0]["ports"], entry);
-                    pod.is_exclusive = true;
-                }
-                Some(port) => match project.published.insert((port, protocol.clone()), &service.key) {
-                    Some(other) if *other != *service.key => {
-                        return Err(item.message(format!("{other} also publishes {port}")));
-                    }
-                    _ => push(&mut balanced, entry(port)),
-                },
-            }
+            let key = (port_claims::protocol(Some(&protocol)), number.unwrap_or(target));
+            ports.push(SinglePort { item, binding, key, target, scope: requested_scope(written, number) });
         }
     }
-    let balanced = json!({"type": "LoadBalancer", "ports": balanced, "allocateLoadBalancerNodePorts": false});
-    for (suffix, mut spec) in [("published", balanced), ("node-ports", json!({"type": "NodePort", "ports": any}))] {
-        if !spec["ports"].is_null() {
-            spec["selector"] = project.selector(&pod.name);
-            let name = dns_label(&format!("{}-{suffix}", pod.name));
-            project.add(service.require("ports")?, "Service", &name, json!({"spec": spec}))?;
-        }
+
+    // An override file adds its items to those of the first file, so it can repeat a port with `0.0.0.0`.
+    let identity = |port: &SinglePort| (port.key, port.binding == PortBinding::NodePort, port.target);
+    let public = ports.iter().filter(|port| port.scope == Some(PortScope::Public));
+    let public: BTreeSet<_> = public.map(identity).collect();
+    for port in ports.iter_mut().filter(|port| port.scope.is_some() && public.contains(&identity(port))) {
+        port.scope = Some(PortScope::Public);
     }
-    Ok(open)
+    Ok(ports)
 }
 
-/// Refuses the settings with which clients reach a guarded port without passing the gateway.
-pub(super) fn refuse_direct_access(service: &YamlNode, port: u16) -> Checked {
-    let why = format!("clients could reach port {port} directly, without the access rules in the labels");
-    if service.text_at("network_mode")? == Some("host") {
-        return Err(service.require("network_mode")?.message(format!("{why}; remove this key")));
+fn requested_scope(address: Option<IpAddr>, published: Option<u16>) -> Option<PortScope> {
+    let is_for_everybody = match address {
+        Some(address) if address.is_loopback() => return None,
+        Some(address) => address.is_unspecified() || is_public(&address),
+        None => published.is_some_and(|number| WEB_PORTS.contains(&number)),
+    };
+    Some(if is_for_everybody { PortScope::Public } else { PortScope::Private })
+}
+
+fn is_loopback(binding: PortBinding) -> bool {
+    matches!(binding, PortBinding::Host(Some(address)) if address.is_loopback())
+}
+
+/// Returns the ports that the cluster has of this project.
+fn running_ports(project: &Project) -> Vec<PublishedPort> {
+    let own = dns_label(&project.model.name);
+    let is_own = |it: &&Value| it["kind"] == "Service" && it["metadata"]["labels"][PROJECT_LABEL] == own;
+    let services = Vec::from_iter(project.options.live.iter().filter(is_own).cloned());
+    PublishedPort::of_compose(&services, project.live_workloads())
+}
+
+/// Decides about a private port that cannot simply be declared. Returns whether it is published at all.
+///
+/// A port that runs without a scope stays as it is, until somebody applies the file to a cluster that can close it.
+fn adapt_to_cluster(project: &mut Project, pod: &Pod, running: &[PublishedPort], port: &mut SinglePort) -> Checked<bool> {
+    let ComposeProject { is_portable, is_replayed, private_ports_refusal, .. } = *project.options;
+    if port.scope != Some(PortScope::Private) || !(is_portable || is_replayed || private_ports_refusal.is_some()) {
+        return Ok(true);
     }
 
-    for item in service.items("ports")? {
-        let Mapping { address, targets, protocol, .. } = parse(item)?;
-        if protocol == "TCP" && targets.contains(&port) && !address.is_some_and(|address| address.is_loopback()) {
-            return Err(item.message(format!("{why}; use `expose` instead, or publish the port at 127.0.0.1")));
+    let name = service_name(pod, port.binding);
+    let same = running.iter().filter(|it| it.port == port.key && it.declared_by == name && !is_loopback(it.binding));
+    let scopes = Vec::from_iter(same.map(|it| it.declared));
+    let is_public_now = scopes.contains(&None);
+    let edit = "to publish it for everybody, give it the address 0.0.0.0";
+
+    if is_portable && !matches!(port.binding, PortBinding::Host(Some(_))) {
+        let outcome = if is_public_now { "stays public" } else { "is not published" };
+        let why = "a private port needs `copepod apply` and a Copepod cluster";
+        let warning = port.item.message(format!("this port {outcome}, because {why}; {edit}"));
+        if !project.warnings.contains(&warning) {
+            project.warnings.push(warning);
         }
+        port.scope = None;
+        return Ok(is_public_now);
     }
-    Ok(())
+
+    if is_public_now {
+        port.scope = None;
+    } else if let Some(why) = private_ports_refusal.filter(|_| !scopes.contains(&Some(PortScope::Private))) {
+        return Err(port.item.message(format!("{why}. Or, {edit}")));
+    }
+    Ok(true)
+}
+
+/// Returns the name of the Service that declares the scope of a port.
+fn service_name(pod: &Pod, binding: PortBinding) -> String {
+    match binding {
+        PortBinding::Fixed => dns_label(&format!("{}-published", pod.name)),
+        PortBinding::NodePort => dns_label(&format!("{}-node-ports", pod.name)),
+        PortBinding::Host(_) => pod.name.clone(),
+    }
+}
+
+fn add_service(project: &mut Project, pod: &Pod, binding: PortBinding, mut spec: Value, group: PortGroup) -> Checked {
+    if group.entries.is_null() {
+        return Ok(());
+    }
+
+    let name = service_name(pod, binding);
+    if group.has_public_port && !group.needs_all_nodes && keeps_client_addresses(project, pod, &name) {
+        spec["externalTrafficPolicy"] = json!("Local");
+    }
+    spec["selector"] = project.selector(&pod.name);
+    spec["ports"] = group.entries;
+
+    let mut object = json!({"spec": spec});
+    if let Some(scopes) = group.scopes.to_annotation() {
+        object["metadata"]["annotations"][PORT_SCOPES_ANNOTATION] = json!(scopes);
+    }
+    project.add(pod.service.require("ports")?, "Service", &name, object)
+}
+
+/// Returns whether a Service answers only at the node of the pod, which then sees the client's address. A volume ties
+/// the pod to that node anyway. A public port that already runs with a volume keeps its policy, because DNS records may
+/// point to other nodes.
+fn keeps_client_addresses(project: &Project, pod: &Pod, name: &str) -> bool {
+    let writes = |template: &Value| !WrittenVolume::of(template).is_empty();
+    let answers_everywhere = project.live("Service", name).is_some_and(|live| {
+        live["spec"]["externalTrafficPolicy"] != "Local" && PublishedPort::of_service(live).iter().any(PublishedPort::is_open)
+    });
+
+    writes(&json!({"spec": pod.spec}))
+        && !(answers_everywhere && replacement::live_templates(project, pod.service).into_iter().any(writes))
 }
 
 /// Lists `expose` and the inner side of `ports` in the pod's Service, so that Ingresses and routes can name them.
@@ -136,7 +306,7 @@ fn parse(item: &YamlNode) -> Checked<Mapping> {
         return Err(item.expected("two ranges of the same length"));
     }
     let is_local = item.choice("mode", &["ingress", "host"])? == Some("host");
-    Ok(Mapping { address: address.filter(|it| !it.is_unspecified()), published, targets, protocol, is_local })
+    Ok(Mapping { address, published, targets, protocol, is_local })
 }
 
 fn range(at: &YamlNode, text: &str) -> Checked<RangeInclusive<u16>> {

@@ -32,6 +32,8 @@ pub struct StoredProject {
     pub is_on_copepod: bool,
     /// The cluster has not reached `Gate::LongerGracePeriod`.
     pub keeps_docker_grace_period: bool,
+    /// Why the cluster cannot keep a port private yet, if it has not reached `Gate::PrivatePorts`.
+    pub private_ports_refusal: Option<String>,
 }
 
 impl StoredProject {
@@ -42,6 +44,8 @@ impl StoredProject {
         project.is_on_copepod = facts.limits.is_some();
         project.keeps_docker_grace_period =
             facts.limits.as_ref().is_some_and(|limits| limits.level < Gate::LongerGracePeriod.level());
+        project.private_ports_refusal =
+            facts.limits.as_ref().and_then(|limits| limits.level.require(Gate::PrivatePorts, "a private port").err());
 
         let variables = read_variables(namespace, name, facts);
         let live = project.live().cloned();
