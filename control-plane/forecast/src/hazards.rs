@@ -7,6 +7,7 @@ mod deleted_claims;
 mod deletes_data;
 mod detaches_data;
 mod nodes;
+mod ports;
 mod second_writer;
 mod sites;
 
@@ -30,8 +31,9 @@ const RULES: &[fn(&WriteReview) -> Vec<Hazard>] = &[
     // Writers.
     second_writer::hazards,
 
-    // Sites.
+    // Sites and ports.
     sites::opened,
+    ports::find,
 
     // Nodes.
     nodes::of_deletions,

@@ -3,6 +3,7 @@
 //! A rule may move between objects, for example when a Compose service is renamed. So the comparison is not between
 //! versions of one object, but between the routes that serve each path of a host before and after the transaction.
 
+pub mod ports;
 pub mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,13 +202,18 @@ fn opened_path(
     missing: &BTreeSet<AccessRule>,
     previous_route: Option<Key>,
 ) -> Option<OpenedPath> {
-    let host = if host.is_empty() { "*" } else { host };
     (!missing.is_empty()).then(|| OpenedPath {
         route: route.clone(),
-        address: format!("{host}/{}", path.0.trim_start_matches('/')),
+        address: address(host, path),
         missing: Vec::from_iter(missing.iter().map(|rule| rule.name())).join(" and "),
         previous_route,
     })
+}
+
+/// Returns `HOST/PATH`.
+fn address(host: &str, path: &SitePath) -> String {
+    let host = if host.is_empty() { "*" } else { host };
+    format!("{host}/{}", path.0.trim_start_matches('/'))
 }
 
 /// Returns the names of the Services that the rules of an Ingress or HTTPRoute have for a host.

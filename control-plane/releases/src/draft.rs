@@ -168,7 +168,7 @@ impl ReleaseDraft {
     /// A rollback may leave some out.
     pub fn trial(&self, view: &View) -> Vec<Request> {
         let mut requests = self.recorded_writes(view);
-        kept_access::keep(view, &self.namespace, &mut requests);
+        self.writer(view).keep_protection(&mut requests);
         requests
     }
 

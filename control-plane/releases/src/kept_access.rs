@@ -12,20 +12,23 @@ use copepod_api::{
 };
 use copepod_gateways::access_changes::{
     is_route,
-    rollback::{RouteWrites, keep_rules, keep_unaltered_rules, secrets},
+    rollback::{RouteWrites, keep_rules, keep_unaltered_rules, secrets, with_deleted_routes},
 };
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{config_data, label, members_of, ownership::is_own_apply, snapshot};
+use crate::{config_data, label, members_of, ownership::is_own_apply, snapshot, steps::Member};
 
 /// Changes or drops requests of a rollback. Returns the line that reports what is kept.
-pub fn keep(view: &View, namespace: &str, requests: &mut Vec<Request>) -> Option<String> {
+pub fn keep(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &mut Vec<Request>) -> Option<String> {
     requests.first().filter(|first| matches!(first.options.purpose, Some(TxnPurpose::Rollback(_))))?;
 
     let routes = requests.iter().filter(|request| is_route(&request.target.key()));
     let mut writes: RouteWrites = routes.map(|it| (it.target.key(), applied_manifest(it).cloned())).collect_map();
-    let secrets = keep_rules(view, namespace, &mut writes, |live| snapshot::take(live, &Value::Null));
+    let recreates_route = writes.iter().any(|(key, manifest)| manifest.is_some() && view.object(key).is_none());
+    let released = if recreates_route { later_routes(view, namespace, spec) } else { Vec::new() };
+    let known = with_deleted_routes(view, released);
+    let secrets = keep_rules(&known, namespace, &mut writes, |live| snapshot::take(live, &Value::Null));
 
     let mut kept = Vec::new();
     requests.retain_mut(|request| {
@@ -78,18 +81,37 @@ pub fn is_kept_object(view: &View, project: &str, key: &Key) -> bool {
     is_of_rule && converted_manifest(view, project, key).is_none()
 }
 
-/// Returns an object as the live release's files and variables state it. The record of an automatic rollback has
-/// snapshots instead, so this reads the oldest release with the same files and variables.
-fn converted_manifest(view: &View, project: &str, key: &Key) -> Option<Value> {
-    let history = crate::history(view, key.namespace(), project);
-    let live = history.live()?;
+/// Returns the objects as the live release's files and variables state them. The record of an automatic rollback has
+/// snapshots instead, so this begins with the oldest release that has the same files and variables.
+pub fn converted_members(view: &View, namespace: &str, project: &str) -> Vec<Member> {
+    let history = crate::history(view, namespace, project);
+    let Some(live) = history.live() else { return Vec::new() };
     let oldest_first = history.all().iter().rev();
     let same = oldest_first.filter(|it| it.origin() == live.origin() && it.spec.variables_of == live.spec.variables_of);
-    let mut members = same.flat_map(|release| members_of(view, release));
+    same.flat_map(|release| members_of(view, release)).collect()
+}
+
+fn converted_manifest(view: &View, project: &str, key: &Key) -> Option<Value> {
+    let mut members = converted_members(view, key.namespace(), project).into_iter();
     members.find(|(object, _)| object.key(key.namespace()) == *key).map(|(_, manifest)| manifest)
 }
 
-fn applied_manifest(request: &Request) -> Option<&Value> {
+/// Returns the routes of each release after the target of a manual rollback, the newest first. The record of another
+/// rollback does not have the rules that it kept.
+fn later_routes(view: &View, namespace: &str, spec: &ReleaseSpec) -> Vec<RouteWrites> {
+    let Some(target) = spec.restores.filter(|_| spec.cause == ReleaseCause::Rollback) else { return Vec::new() };
+    let history = crate::history(view, namespace, &spec.project);
+
+    let later = history.all().iter().filter(|it| it.spec.number > target && it.spec.restores.is_none());
+    let routes = later.map(|release| {
+        let members = members_of(view, release).into_iter();
+        let writes = members.map(|(object, manifest)| (object.key(namespace), Some(manifest)));
+        writes.filter(|(key, _)| is_route(key)).collect_map()
+    });
+    routes.collect()
+}
+
+pub fn applied_manifest(request: &Request) -> Option<&Value> {
     let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action else { return None };
     Some(manifest)
 }
@@ -99,7 +121,7 @@ fn changes_data(secret: &Object, manifest: Option<&Value>) -> bool {
 }
 
 /// Leaves each kept annotation with its manager, so that the next apply treats it as it would have before.
-fn with_ownership(mut manifest: Value, restored: Option<&Value>, live: Option<&Object>) -> Value {
+pub fn with_ownership(mut manifest: Value, restored: Option<&Value>, live: Option<&Object>) -> Value {
     let Some(restored) = restored else { return manifest };
     let live = live.map(Object::to_value).unwrap_or_default();
     let stated = at(restored, "metadata.annotations");

@@ -19,6 +19,7 @@ mod host_name;
 mod images;
 pub mod judged;
 mod kept_access;
+mod kept_ports;
 mod observed;
 mod ownership;
 pub mod pins;

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::{
     ReleaseDraft, ReleaseStart,
     draft::member,
-    is_restorable, kept_access,
+    is_restorable,
     ownership::ProjectMarks,
     previous_states, rollback, snapshot,
     steps::Member,
@@ -36,7 +36,7 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
     let writer = ReleaseWriter { view, namespace: &failed.metadata.namespace, spec: &spec, content: &content };
     let mut writes = restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect();
-    let warnings = Vec::from_iter(kept_access::keep(view, writer.namespace, &mut writes));
+    let warnings = writer.keep_protection(&mut writes);
     Ok(ReleaseStart { writes: writer.with_restarts(writes), warnings, ..ReleaseStart::default() })
 }
 
@@ -119,7 +119,7 @@ pub fn revert_rollout(
     let writer = draft.writer(view);
     let applies = restored.values().map(|(object, manifest)| writer.apply(object, manifest));
     let mut writes = applies.chain(writer.deletions()).collect();
-    let warnings = Vec::from_iter(kept_access::keep(view, namespace, &mut writes));
+    let warnings = writer.keep_protection(&mut writes);
     let writes = writer.with_restarts(writes);
     Ok(ReleaseStart { writes, warnings, ..draft.start(view, &BTreeSet::from([failed.key()]), now)? })
 }

@@ -24,7 +24,7 @@ use serde_json::Value;
 use crate::{
     ReleaseDraft,
     draft::carry_over,
-    holds_data, images, is_restorable, kept_access, label, members_of,
+    holds_data, images, is_restorable, kept_ports, label, members_of,
     ownership::{ProjectMarks, other_user_among},
     pins::{self, UnlistedDigest},
     steps::{self, Member},
@@ -134,7 +134,8 @@ impl ReleaseDraft {
         let cause = ReleaseCause::Rollback;
         let mut draft = ReleaseDraft::restoring(view, history.clone(), target, cause, content, members, &added)?;
         draft.warnings.extend(warnings);
-        draft.warnings.extend(kept_access::keep(view, namespace, &mut draft.recorded_writes(view)));
+        let kept = draft.writer(view).keep_protection(&mut draft.recorded_writes(view));
+        draft.warnings.extend(kept);
         draft.unlisted = unlisted;
         Ok(draft)
     }
@@ -206,7 +207,11 @@ fn replace_converted(members: &mut Vec<Member>, sent: &ReleaseDraft) -> Vec<Stri
 
     let mut warnings = Vec::new();
     for (object, manifest) in std::mem::replace(members, replacements) {
-        if replaced.contains(&object.key(namespace)) {
+        let key = object.key(namespace);
+        if replaced.contains(&key) {
+            if let Some((_, converted)) = members.iter_mut().find(|(own, _)| own.key(namespace) == key) {
+                kept_ports::forget_scopes(&manifest, converted);
+            }
             continue;
         }
 

@@ -17,7 +17,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{
-    host_name, kept_access,
+    host_name, kept_access, kept_ports,
     restarts::{self, ConfigRestart, RestartMethod},
     scale,
 };
@@ -44,8 +44,16 @@ impl ReleaseWriter<'_> {
         if steps.contains(&self.spec.last_step()) {
             requests.extend(self.deletions());
         }
-        kept_access::keep(self.view, self.namespace, &mut requests);
+        self.keep_protection(&mut requests);
         self.with_restarts(requests)
+    }
+
+    /// Changes requests so that they open no site and reopen no port. Returns the lines that report what is kept.
+    pub(crate) fn keep_protection(&self, requests: &mut Vec<Request>) -> Vec<String> {
+        let apply = |key, manifest| self.request(target(key, "v1"), RequestAction::Patch { patch: Patch::Apply(manifest) });
+        let rules = kept_access::keep(self.view, self.namespace, self.spec, requests);
+        let ports = kept_ports::keep(self.view, self.namespace, self.spec, requests, apply);
+        rules.into_iter().chain(ports).collect()
     }
 
     /// Adds the patches that restart pods for the configuration that these requests change. The annotation is not an

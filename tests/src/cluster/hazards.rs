@@ -46,6 +46,28 @@ const WORKLOAD_CASES: &[HazardCase] = &[
         is_repeatable: true,
     },
     HazardCase {
+        namespace: "closed",
+        prepare: |scene| {
+            scene.deploy(&format!("{DATABASE}    ports: ['0.0.0.0:5432:5432']\n"));
+            scene.write(&format!("{DATABASE}    ports: ['5432:5432']\n"));
+        },
+        command: "apply -f file.yaml --wait",
+        ids: &["closes-port:closed/db:5432/tcp"],
+        guarded: "releases",
+        is_repeatable: true,
+    },
+    HazardCase {
+        namespace: "reopened",
+        prepare: |scene| {
+            scene.deploy(&format!("{DATABASE}    ports: ['0.0.0.0:5433:5432']\n"));
+            scene.deploy(DATABASE);
+        },
+        command: "undo last --yes",
+        ids: &["opens-port:reopened/db:5433/tcp"],
+        guarded: "services",
+        is_repeatable: false,
+    },
+    HazardCase {
         namespace: "deleted",
         prepare: |scene| scene.deploy(DATABASE),
         command: "delete namespace deleted --ignore-not-found",

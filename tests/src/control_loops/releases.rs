@@ -4,6 +4,7 @@ mod export;
 mod first_start;
 mod jobs;
 mod kept_access;
+mod kept_ports;
 mod late_pins;
 mod model;
 mod moved_pins;

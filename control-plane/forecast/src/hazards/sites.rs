@@ -21,6 +21,12 @@ pub(super) fn opened(review: &WriteReview) -> Vec<Hazard> {
     paths.into_iter().map(|path| hazard(review, path)).collect()
 }
 
+/// Returns the hazard for a user who may not read the route.
+pub(super) fn hidden(namespace: &str) -> Hazard {
+    let effect = format!("serve a site with fewer access rules in the namespace {namespace}");
+    Hazard::new(HazardKind::OpensSite, namespace, effect)
+}
+
 /// Returns whether a request is an edit that leaves a route's paths alone. Then it specifies each rule that it removes,
 /// unlike a manifest, from which a rule can be missing by accident.
 fn edits_only_rules(review: &WriteReview, request: &Request) -> bool {
@@ -35,9 +41,7 @@ fn restores_earlier_state(request: &Request) -> bool {
 fn hazard(review: &WriteReview, path: OpenedPath) -> Hazard {
     let OpenedPath { route, address, missing, previous_route } = path;
     if !(review.may_read)(&route) {
-        let namespace = route.namespace();
-        let effect = format!("serve a site with fewer access rules in the namespace {namespace}");
-        return Hazard::new(HazardKind::OpensSite, namespace, effect);
+        return hidden(route.namespace());
     }
 
     let (reason, fix) = if previous_route.is_some() {

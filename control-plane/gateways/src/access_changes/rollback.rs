@@ -20,7 +20,7 @@ use copepod_store::View;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AccessRule, HostAccess, SitePath, opened_paths, site_path, with_writes};
+use super::{AccessRule, HostAccess, SitePath, hosts, opened_paths, site_path, with_writes};
 use crate::{
     access_rules::PREFIX,
     ingress_annotations::IngressOptions,
@@ -61,6 +61,27 @@ pub fn keep_rules(
         writes.retain(|key, _| !opens_path(view, &after, [key]));
     };
     &secrets(view, namespace) & &secrets(&after, namespace)
+}
+
+/// Adds the last version of each deleted route to a view, so that a rollback does not restore its paths with fewer
+/// rules than they last had. `released` has the routes of each release, the newest first.
+pub fn with_deleted_routes(view: &View, released: impl IntoIterator<Item = RouteWrites>) -> View {
+    let mut view = view.clone();
+    for mut routes in released {
+        let recorded = outcome(&view, &routes);
+        let has_unserved_path = |route: &Object| {
+            hosts(route).iter().any(|host| {
+                let mut own = HostAccess::default();
+                own.add_object(&recorded, route, host);
+                let served = HostAccess::of(&view, route.key.namespace(), host);
+                own.paths.keys().any(|path| !served.paths.contains_key(path))
+            })
+        };
+
+        routes.retain(|key, _| view.object(key).is_none() && recorded.object(key).is_some_and(|it| has_unserved_path(it)));
+        view = outcome(&view, &routes);
+    }
+    view
 }
 
 /// Gives a manifest the rules of the live Ingress, except for the annotations in which it differs from `released`.

@@ -16,7 +16,7 @@ const AUTH_TYPE: &str = "nginx.ingress.kubernetes.io/auth-type";
 const AUTH_SECRET: &str = "nginx.ingress.kubernetes.io/auth-secret";
 
 /// An Ingress that leads a path of `a.test` to the Service of its own name.
-fn ingress(name: &str, path: &str, has_password: bool) -> Request {
+pub(super) fn ingress(name: &str, path: &str, has_password: bool) -> Request {
     // `Cluster::begin` notices only a change of the spec.
     let port = if has_password { 8080 } else { 80 };
     let backend = json!({"service": {"name": name, "port": {"number": port}}});
@@ -29,7 +29,7 @@ fn ingress(name: &str, path: &str, has_password: bool) -> Request {
     apply::<Ingress>(name, object)
 }
 
-fn users(name: &str) -> Request {
+pub(super) fn users(name: &str) -> Request {
     apply::<Secret>("users", json!({"stringData": {"auth": format!("{name}:{{SHA}}x")}}))
 }
 
@@ -38,14 +38,19 @@ fn site(version: u32, others: &[Request]) -> Vec<Request> {
     [&[settings, deployment("web", &format!("shop:{version}"), "")], others].concat()
 }
 
-/// Returns a cluster after two releases, and the rollback of the second one.
-fn rolled_back(first: &[Request], second: &[Request], is_automatic: bool) -> Cluster {
+fn cluster_with_gateway() -> Cluster {
     let mut cluster = cluster();
     let class = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "copepod"},
         "spec": {"controller": "copepod.io/gateway"},
     });
     cluster.create::<IngressClass>("", class);
+    cluster
+}
+
+/// Returns a cluster after two releases, and the rollback of the second one.
+fn rolled_back(first: &[Request], second: &[Request], is_automatic: bool) -> Cluster {
+    let mut cluster = cluster_with_gateway();
     cluster.release(site(1, first)).unwrap();
     cluster.release(site(2, second)).unwrap();
 
@@ -114,6 +119,21 @@ fn a_reverted_rename_takes_the_password_along() {
         let second = [ingress("site", "/", true), users("ann"), deletion];
         let cluster = rolled_back(&[ingress("web", "/", false)], &second, is_automatic);
         assert_eq!(routes(&cluster), "web>web:users ann:{SHA}x");
+    }
+}
+
+#[test]
+fn a_deleted_route_returns_with_the_rules_that_it_last_had() {
+    for (had_password, expected) in [(true, "web>web:users ann:{SHA}x"), (false, "web>web:open ann:{SHA}x")] {
+        let mut cluster = cluster_with_gateway();
+        let deletion = Request::delete::<Ingress>(&ada(), "default", "web", Default::default());
+        cluster.release(site(1, &[ingress("web", "/", false), users("ann")])).unwrap();
+        cluster.release(site(2, &[ingress("web", "/", had_password)])).unwrap();
+        cluster.release(site(3, &[deletion])).unwrap();
+
+        let draft = ReleaseDraft::of_rollback(&cluster.view, &cluster.history(), 1, &ada()).unwrap();
+        assert!(cluster.begin(draft).unwrap());
+        assert_eq!(routes(&cluster), expected);
     }
 }
 
