@@ -57,7 +57,7 @@ services:
   web:
     image: web:1
     command: [httpd, -f, -p, '8080', -h, /site]
-    ports: ['8080:8080']
+    ports: ['0.0.0.0:8080:8080']
     volumes: ['./site:/site:ro']
     x-copepod: {host: $site}
   orders: {image: 'web:1', command: [sleep, 1d], init: true, volumes: ['orders:/data']}

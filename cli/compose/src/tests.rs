@@ -233,7 +233,10 @@ services:
 
 #[test]
 fn a_port_is_published_no_wider_than_it_says() {
-    let all = web("ports: ['0.0.0.0:80-81:90-91/udp', '0.0.0.0::3000', '127.0.0.1:5432:5432', {target: 1, published: 443}, 7]", "");
+    let all = web(
+        "ports: ['0.0.0.0:80-81:90-91/udp', '0.0.0.0::3000', '127.0.0.1:5432:5432', {target: 1, published: 443}, 7]",
+        "",
+    );
     let ports = &all["Service/web-published"]["spec"]["ports"];
     assert_eq!(ports.as_array().unwrap().len(), 3);
     assert_eq!(ports[1], json!({"name": "udp-81", "port": 81, "targetPort": 91, "protocol": "UDP"}));

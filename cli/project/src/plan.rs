@@ -162,8 +162,7 @@ pub fn builds(
     facts: &ProjectFacts,
 ) -> Decided<(Vec<ComposeBuild>, VariableReport)> {
     if checkout.compose.is_empty() {
-        let hint =
-            "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [80:8080]}}`";
+        let hint = "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [80:8080]}}`";
         return Err(ProjectError::new("--build requires a Compose file").hint(hint).into());
     }
 

@@ -3,6 +3,7 @@
 mod applications;
 mod causes;
 mod entrances;
+mod open_ports;
 mod planned;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ impl<'a> StatusQuestion<'a> {
         let entrances = entrances::all(self, &workloads);
         let not_served = entrances::not_served(self, &entrances, &alerts);
         alerts.extend(not_served);
+        alerts.extend(open_ports::all(self));
 
         let problems = causes::problems(self, alerts, &workloads, &entrances);
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());

@@ -3,7 +3,7 @@
 import { usageCharts } from "./charts.js";
 import { eachFrame, h, setText } from "./dom.js";
 import { table } from "./facts.js";
-import { plural } from "./format.js";
+import { plural, portReach } from "./format.js";
 import { historyPanel } from "./history.js";
 import { collection } from "./informer.js";
 import { List } from "./list.js";
@@ -55,7 +55,10 @@ export function membersOf(workloads, of) {
   const routes = [...new Set(addresses.map(({ route }) => route))];
   for (const route of services) {
     for (const { port, nodePort, protocol } of route.object.spec.ports ?? []) {
-      if (outside(route.object) || nodePort) addresses.push({ route, text: `${outside(route.object) ? `${outside(route.object)}:${port}` : `port ${nodePort} of any node`} (${protocol})` });
+      if (!outside(route.object) && !nodePort) continue;
+      const reach = portReach(route.object, { port, protocol });
+      const fixed = reach === "private" ? `port ${port}` : `${outside(route.object)}:${port}`;
+      addresses.push({ route, text: `${outside(route.object) ? fixed : `port ${nodePort} of any node`} (${protocol}, ${reach})` });
     }
   }
   const isOfSet = (name, { object }) => object.spec.volumeClaimTemplates?.some(({ metadata }) => name.replace(/-\d+$/, "") === `${metadata.name}-${object.metadata.name}`);

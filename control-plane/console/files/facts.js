@@ -3,7 +3,7 @@
 import { bar } from "./charts.js";
 import { withCode } from "./commands.js";
 import { h, setText } from "./dom.js";
-import { age, bytes, cores, shortDigests, tone } from "./format.js";
+import { age, bytes, cores, portReach, shortDigests, tone } from "./format.js";
 import { hrefOf, ownerHref } from "./place.js";
 import * as usage from "./usage.js";
 import { podTemplate, rollout } from "./workloads.js";
@@ -142,11 +142,12 @@ function describeEvent({ message, reason, involvedObject }) {
   return [[["Reason", reason], ["Object", `${involvedObject.kind} ${involvedObject.name}`]], [h("p.message", withCode(message))]];
 }
 
-function describeService({ spec, status }) {
-  const rows = (spec.ports ?? []).map((own) => [own.name ?? "", `${own.port}/${own.protocol}`, String(own.targetPort ?? own.port), String(own.nodePort ?? "")]);
+function describeService({ metadata, spec, status }) {
+  const isPublished = ["LoadBalancer", "NodePort"].includes(spec.type) || spec.externalIPs?.length;
+  const rows = (spec.ports ?? []).map((own) => [own.name ?? "", `${own.port}/${own.protocol}`, String(own.targetPort ?? own.port), String(own.nodePort ?? ""), isPublished ? portReach({ metadata, spec }, own) : "cluster"]);
   const outside = [...(status.loadBalancer?.ingress ?? []).map((own) => own.ip ?? own.hostname), ...(spec.externalIPs ?? [])];
   const pairs = [["Type", spec.type], ["Address", spec.clusterIP ?? spec.externalName], ["External IP", outside.join(", ")], ["Selector", labels(spec.selector)]];
-  return [pairs, [table("Ports", ["Name", "Port", "Target", "Node port"], rows)]];
+  return [pairs, [table("Ports", ["Name", "Port", "Target", "Node port", "Reach"], rows)]];
 }
 
 const link = (plural, name, namespace) => h("a", { href: hrefOf({ plural }, { name, namespace }) }, name);

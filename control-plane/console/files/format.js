@@ -113,3 +113,11 @@ function scalar(value) {
   const isOther = /^(true|false|yes|no|on|off|null|~|y|n|\.inf|\.nan|[-+.]?[\d._]+([eE][-+]?\d+)?|0[xob][\da-f]+|\d{4}-\d\d.*)$/i;
   return isPlain && !isOther.test(value) ? value : JSON.stringify(value);
 }
+
+// Returns who can reach a port of a Service from outside. Only the ports of Compose files can be private.
+export function portReach({ metadata, spec }, { port, protocol = "TCP" }) {
+  const listed = metadata.annotations?.["compose.copepod.io/port-scopes"]?.match(/private:([^;]*)/)?.[1] ?? "";
+  const ranges = [...listed.matchAll(/(\d+)(?:-(\d+))?\/(\w+)/g)];
+  if (ranges.some(([, first, last = first, own]) => own === protocol && Number(first) <= port && port <= Number(last))) return "private";
+  return spec.loadBalancerSourceRanges?.length ? "restricted" : "public";
+}

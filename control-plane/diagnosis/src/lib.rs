@@ -21,6 +21,7 @@ mod inquiry;
 mod lost_volumes;
 mod pods;
 mod port_conflicts;
+mod private_ports;
 mod reboots;
 mod refused_nodes;
 mod releases;
@@ -106,6 +107,9 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
     if key.resource == copepod_api::resource::PODS {
         lost_volumes::explain(&mut inquiry, &[object]);
         deleted_claims::explain(&mut inquiry, &[object]);
+    }
+    if ["services", "deployments", "daemonsets", "pods"].contains(&&*key.resource.plural) {
+        private_ports::explain(&mut inquiry, object);
     }
     explain_deletion(&mut inquiry, object);
     inquiry.explain_panic(object);

@@ -50,7 +50,8 @@ impl ReleaseWriter<'_> {
 
     /// Changes requests so that they open no site and reopen no port. Returns the lines that report what is kept.
     pub(crate) fn keep_protection(&self, requests: &mut Vec<Request>) -> Vec<String> {
-        let apply = |key, manifest| self.request(target(key, "v1"), RequestAction::Patch { patch: Patch::Apply(manifest) });
+        let apply =
+            |key, manifest| self.request(target(key, "v1"), RequestAction::Patch { patch: Patch::Apply(manifest) });
         let rules = kept_access::keep(self.view, self.namespace, self.spec, requests);
         let ports = kept_ports::keep(self.view, self.namespace, self.spec, requests, apply);
         rules.into_iter().chain(ports).collect()

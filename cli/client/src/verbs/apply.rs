@@ -1,7 +1,7 @@
 //! `copepod apply`: server-side apply of whole directories, as one transaction where the server has them.
 
 mod addresses;
-mod node_ports;
+pub(super) mod ports;
 mod reachability;
 pub(super) mod sites;
 mod wait;
@@ -205,6 +205,9 @@ async fn send_and_wait(
             }
         }
         release.announce(waits).await;
+    }
+    if !waits {
+        ports::announce(&manifests);
     }
     if apply.dry_run {
         return Ok(());

@@ -123,7 +123,11 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         files.print();
     }
     set_field(&mut forecast, ["hazards"], json!(client.consent().unaccepted()));
-    print(&plan, &cluster, forecast, &kinds, files.would_change())
+    print(&plan, &cluster, forecast, &kinds, files.would_change())?;
+    if plan.output.is_none() {
+        super::apply::ports::announce(manifests);
+    }
+    Ok(())
 }
 
 fn print(

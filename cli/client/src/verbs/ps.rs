@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use copepod_api::{
     FromJson,
-    compose::pod_template,
-    json::{at, find_number, find_text, has, list_at, map_at, set, text_at},
+    compose::{
+        pod_template,
+        published_ports::{PortReach, PublishedPort},
+    },
+    json::{at, find_number, find_text, has, list_at, set, text_at},
     pod::{
         obstacles::{self, VolumeFailureKind},
         status,
@@ -125,7 +128,7 @@ async fn describe(
 
         // As in Docker, the ports belong to the service whose network the others have joined.
         let ports =
-            if service.name() == workload.service() { published_ports(template, &services) } else { Vec::new() };
+            if service.name() == workload.service() { published_ports(template, &services) } else { BTreeMap::new() };
 
         let state = match held {
             Some(why) => {
@@ -139,7 +142,7 @@ async fn describe(
             "namespace": namespace,
             "service": service.name(), "workload": workload.label(), "project": workload.project(),
             "state": state, "ready": ready(&pods), "desired": desired(&workload.object),
-            "restarts": restarts, "images": images, "ports": ports,
+            "restarts": restarts, "images": images, "ports": Vec::from_iter(ports.keys()), "portScopes": ports,
         });
 
         let is_ambiguous = listed.iter().filter(|other| other.name() == service.name()).count() > 1;
@@ -151,7 +154,7 @@ async fn describe(
             desired(&workload.object).map(|desired| format!("{}/{desired}", ready(&pods))).unwrap_or_default(),
             restarts.to_string(),
             images.join(","),
-            ports.join(","),
+            Vec::from_iter(ports.iter().map(|(port, reach)| format!("{port} ({reach})"))).join(", "),
         ];
         lines.push((cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }), item));
     }
@@ -295,25 +298,19 @@ fn state<'a>(workload: &Value, pods: &[&'a Value]) -> &'a str {
     }
 }
 
-/// Lists the ports of nodes that lead to a pod, such as `8080->80/tcp`.
-fn published_ports(template: &Value, services: &[Value]) -> Vec<String> {
-    let labels = at(template, "metadata.labels");
-    let mut ports = BTreeSet::new();
-    for service in services.iter().filter(|service| has(service, "spec.selector")) {
-        if map_at(service, "spec.selector").all(|(key, value)| labels.get(key) == Some(value)) {
-            let outer = if text_at(service, "spec.type") == "LoadBalancer" { "port" } else { "nodePort" };
-            ports.extend(list_at(service, "spec.ports").iter().filter_map(|port| mapping(port, outer, "targetPort")));
+/// Lists the ports of nodes that lead to a pod, such as `8080->80/tcp`, each with who can reach it.
+fn published_ports(template: &Value, services: &[Value]) -> BTreeMap<String, &'static str> {
+    let mut ports = BTreeMap::new();
+    for port in PublishedPort::of_template(template, services) {
+        let Some(number) = port.number() else { continue };
+        let mapping = format!("{number}->{}/{}", unquoted(&port.target), port.port.0.to_lowercase());
+
+        // A host port can be at a loopback address and at another one.
+        if port.reach() != PortReach::Local || !ports.contains_key(&mapping) {
+            ports.insert(mapping, port.reach().word());
         }
     }
-
-    let own = list_at(template, "spec.containers").iter().flat_map(|container| list_at(container, "ports"));
-    ports.extend(own.filter_map(|port| mapping(port, "hostPort", "containerPort")));
-    Vec::from_iter(ports)
-}
-
-fn mapping(port: &Value, outer: &str, inner: &str) -> Option<String> {
-    let protocol = text_at(port, "protocol").to_lowercase();
-    Some(format!("{}->{}/{protocol}", find_number(port, outer)?, unquoted(at(port, inner))))
+    ports
 }
 
 #[cfg(test)]

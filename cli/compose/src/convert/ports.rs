@@ -187,7 +187,12 @@ fn running_ports(project: &Project) -> Vec<PublishedPort> {
 /// Decides about a private port that cannot simply be declared. Returns whether it is published at all.
 ///
 /// A port that runs without a scope stays as it is, until somebody applies the file to a cluster that can close it.
-fn adapt_to_cluster(project: &mut Project, pod: &Pod, running: &[PublishedPort], port: &mut SinglePort) -> Checked<bool> {
+fn adapt_to_cluster(
+    project: &mut Project,
+    pod: &Pod,
+    running: &[PublishedPort],
+    port: &mut SinglePort,
+) -> Checked<bool> {
     let ComposeProject { is_portable, is_replayed, private_ports_refusal, .. } = *project.options;
     if port.scope != Some(PortScope::Private) || !(is_portable || is_replayed || private_ports_refusal.is_some()) {
         return Ok(true);
@@ -252,7 +257,8 @@ fn add_service(project: &mut Project, pod: &Pod, binding: PortBinding, mut spec:
 fn keeps_client_addresses(project: &Project, pod: &Pod, name: &str) -> bool {
     let writes = |template: &Value| !WrittenVolume::of(template).is_empty();
     let answers_everywhere = project.live("Service", name).is_some_and(|live| {
-        live["spec"]["externalTrafficPolicy"] != "Local" && PublishedPort::of_service(live).iter().any(PublishedPort::is_open)
+        live["spec"]["externalTrafficPolicy"] != "Local"
+            && PublishedPort::of_service(live).iter().any(PublishedPort::is_open)
     });
 
     writes(&json!({"spec": pod.spec}))

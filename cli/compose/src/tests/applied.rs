@@ -22,8 +22,7 @@ fn is_claim(all: &Value) -> bool {
 
 #[test]
 fn what_a_service_became_follows_it() {
-    let keys =
-        "ports: ['80:80', '0.0.0.0::81'], container_name: www, env_file: vars, networks: [a], x-copepod: {host: a.test, port: 80}";
+    let keys = "ports: ['80:80', '0.0.0.0::81'], container_name: www, env_file: vars, networks: [a], x-copepod: {host: a.test, port: 80}";
     let before = web(&format!("{keys}, volumes: ['./data:/data']"), "networks: {a: }\n== vars\nA=1");
     assert_eq!(
         web_in(&before, "deploy: {mode: global}", "")["obsolete"],

@@ -72,6 +72,21 @@ fn a_crash_and_its_site_are_one_critical_problem_before_any_alert_fires() {
 }
 
 #[test]
+fn a_port_that_is_public_since_before_the_upgrade_is_a_problem() {
+    for (port, scopes, is_listed) in [(5432, "", true), (5432, "public: 5432/TCP", false), (443, "", false)] {
+        let metadata = json!({
+            "labels": {"compose.copepod.io/project": "shop"}, "annotations": {"compose.copepod.io/port-scopes": scopes},
+        });
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": port}]});
+        let service = object("Service", "db-published", json!({"metadata": metadata, "spec": spec}));
+
+        let status = overview(&View::restore(Revision(1), at(0), [service]), Vec::new());
+        let problem = status.problems.iter().find(|problem| problem.name == "PortStillPublic");
+        assert_eq!(problem.is_some_and(|it| it.message.contains("port 5432/tcp")), is_listed, "{port} {scopes}");
+    }
+}
+
+#[test]
 fn a_crash_loop_without_a_site_is_critical_after_five_minutes_without_a_ready_pod() {
     for (n_ready, second, expected) in
         [(0, 290, StatusVerdict::Warning), (0, 300, StatusVerdict::Critical), (1, 300, StatusVerdict::Warning)]

@@ -157,7 +157,10 @@ impl GuardedBackend {
         for rule in list_at(&route, "spec.rules") {
             let path = list_at(rule, "matches").first().map_or("", |matched| text_at(matched, "path.value"));
             let guarded = list_at(rule, "backendRefs").iter().filter(|it| has_login(rule) || has_login(it));
-            backends.extend(guarded.map(|it| GuardedBackend::new(object, (host.as_str(), path), text_at(it, "name"), at(it, "port"))));
+            backends.extend(
+                guarded
+                    .map(|it| GuardedBackend::new(object, (host.as_str(), path), text_at(it, "name"), at(it, "port"))),
+            );
         }
         backends
     }

@@ -78,7 +78,9 @@ pub fn with_deleted_routes(view: &View, released: impl IntoIterator<Item = Route
             })
         };
 
-        routes.retain(|key, _| view.object(key).is_none() && recorded.object(key).is_some_and(|it| has_unserved_path(it)));
+        routes.retain(|key, _| {
+            view.object(key).is_none() && recorded.object(key).is_some_and(|it| has_unserved_path(it))
+        });
         view = outcome(&view, &routes);
     }
     view

@@ -19,6 +19,22 @@ def published_port(project: Project) -> None:
     _observe_address(project, "127.0.0.1:8202", "unreachable")
 
 
+def port_without_an_address(project: Project) -> None:
+    project.deploy("""
+        services:
+          app:
+            image: BOX
+            ports:
+              - {target: 8000, published: 8205, mode: host}
+              - {target: 8000, published: 8206, mode: host, host_ip: 0.0.0.0}
+    """)
+    _observe_address(project, "127.0.0.1:8205", "hello")
+
+    closed = Intentional("hello", "unreachable", "is private, except for 80 and 443")
+    project.observe_soon("8206 from the Internet", lambda: _fetch_as_stranger(project, 8206), "hello")
+    project.observe_soon("8205 from the Internet", lambda: _fetch_as_stranger(project, 8205), closed)
+
+
 def port_on_one_address(project: Project) -> None:
     project.deploy("services: {app: {image: BOX, ports: ['127.0.0.1:8203:8000']}}")
     _observe_address(project, "127.0.0.1:8203", "hello")
@@ -101,6 +117,21 @@ def absolute_path(project: Project) -> None:
     project.do("writer", "echo film > /films/new")
     project.sees("reader", "cat /films/new; can touch /films/other", "film no")
     project.observe("the file is on the machine", (films / "new").exists(), "yes")
+
+
+def _fetch_as_stranger(project: Project, port: int) -> str:
+    """Connects from a public address, over a link to the machine that exists only during this call."""
+    machine = f"nsenter --net={project.machine.network}"
+    script = f"""
+        ip link add client type veth peer name stranger netns {project.machine.network}
+        trap 'ip link delete client' EXIT
+        {machine} ip address add 203.0.113.1/24 dev stranger
+        {machine} ip link set stranger up
+        ip address add 203.0.113.50/24 dev client
+        ip link set client up
+        curl --silent --fail --noproxy '*' --max-time 5 http://203.0.113.1:{port}/ || echo unreachable
+    """
+    return project.call("unshare", "--net", "sh", "-ec", script)
 
 
 def _observe_address(project: Project, address: str, expected: str | Intentional) -> None:

@@ -49,7 +49,8 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     let address = format!("{}:8088", cluster.node_address("n1"));
     let serves = |path: &str, text: &str| fetch(&address, path).is_ok_and(|answer| answer.contains(text));
 
-    assert!(cluster.ok(&["plan", "-f", project]).contains("web-published"));
+    let plan = cluster.ok(&["plan", "-f", project]);
+    assert!(plan.contains("web-published") && plan.contains("port 8088/tcp, for private networks only"), "{plan}");
     cluster.ok(&["apply", "-f", project, "--no-wait"]);
     // It runs only if its volume was filled from the image.
     let in_db = |command: &str| cluster.try_run(&["exec", "deployment/db", "--", "sh", "-c", command]).status.success();
@@ -58,6 +59,9 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     assert!(cluster.get(&["deployment", "web"]).is_null(), "the release applies it after the migration");
     assert!(in_db("touch /tmp/healthy"));
     cluster.until("the task's result is served", || serves("/data/password", "sesame"));
+
+    assert!(cluster.ok(&["ps", "web"]).contains("8088->8080/tcp (private)"));
+    assert!(cluster.ok(&["why", "deployment/web"]).contains("0.0.0.0:8088:8080"));
 
     write("site/page", "second");
     cluster.ok(&["apply", "-f", project, "--no-wait"]);

@@ -3,9 +3,7 @@
 use std::time::{Duration, Instant};
 
 use copepod_api::{
-    FromJson,
-    compose::SERVICE_LABEL,
-    json,
+    FromJson, json,
     node::ports::NodePortConflict,
     port_claims::{NodeOffer, OfferOutcome, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
@@ -15,7 +13,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{node_ports, reachability::PrintedAddresses};
+use super::{ports, reachability::PrintedAddresses};
 use crate::{
     cluster::{simulation, workloads},
     connection::Client,
@@ -199,12 +197,6 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             Some(address) if address.starts_with("127.") && is_simulated(client).await => {
                 eprintln!("{label} is not reachable, because the cluster is simulated and runs no containers");
             }
-            Some(address) if manifest.kind.name == "Service" => {
-                let ports = list(&spec["ports"]).iter().filter_map(|port| {
-                    Some((address, json::find_number(port, "port")?, json::find_text(port, "protocol")))
-                });
-                printed.print_ports(text(&spec["selector"][SERVICE_LABEL]), None, &ports.collect::<Vec<_>>());
-            }
             Some(_) => {
                 for rule in list(&spec["rules"]) {
                     let host = text(&rule["host"]);
@@ -219,7 +211,7 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         }
     }
 
-    node_ports::print_all(client, manifests, &mut printed).await;
+    ports::print_all(client, manifests, &mut printed).await;
     printed.check(client).await;
     Ok(())
 }

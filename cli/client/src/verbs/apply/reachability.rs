@@ -36,15 +36,12 @@ const HTTPS_PORT: u16 = 443;
 /// How long to wait for the node before a site is also tried by its name, and between attempts that are refused.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// How many published ports of one service are printed and tried. A range may have many more.
-const PORTS_SHOWN_MAX: usize = 10;
-
 /// The addresses that were printed.
 #[derive(Default)]
 pub struct PrintedAddresses {
     /// One host name for each address of an Ingress.
     sites: BTreeMap<IpAddr, String>,
-    /// Published TCP ports.
+    /// Public TCP ports.
     ports: BTreeSet<SocketAddr>,
 }
 
@@ -59,23 +56,8 @@ impl PrintedAddresses {
         self.sites.extend(first.into_iter().chain(others).map(|address| (address, host.to_owned())));
     }
 
-    /// Prints the address, number and protocol of a service's ports. `node` is set if they are those of one node.
-    pub fn print_ports(&mut self, service: &str, node: Option<&str>, ports: &[(&str, i64, Option<&str>)]) {
-        for (address, number, protocol) in ports.iter().take(PORTS_SHOWN_MAX) {
-            let socket =
-                if address.contains(':') { format!("[{address}]:{number}") } else { format!("{address}:{number}") };
-            let parsed = socket.parse::<SocketAddr>().ok();
-            let loopback_of = node.filter(|_| parsed.is_some_and(|socket| socket.ip().is_loopback()));
-            let protocol = protocol.filter(|protocol| *protocol != "TCP");
-
-            let place = loopback_of.map(|node| format!(" on node {node}")).unwrap_or_default();
-            let remark = protocol.map(|protocol| format!(" ({protocol})")).unwrap_or_default();
-            println!("{}", plain(&format!("{service} is at {socket}{place}{remark}")));
-            self.ports.extend(parsed.filter(|_| loopback_of.is_none() && protocol.is_none()));
-        }
-        if let Some((address, ..)) = ports.get(PORTS_SHOWN_MAX) {
-            println!("{service} has {} published ports at {address}", ports.len());
-        }
+    pub fn add_port(&mut self, address: SocketAddr) {
+        self.ports.insert(address);
     }
 
     pub async fn check(&self, client: &Client) {
@@ -199,9 +181,5 @@ mod tests {
         let listed = ["10.0.0.1", "10.0.0.2", "203.0.113.3", "2001:db8::4"].map(|ip| serde_json::json!({"ip": ip}));
         printed.add_site("shop.test", &listed);
         assert_eq!(Vec::from_iter(printed.sites.keys().map(IpAddr::to_string)), ["10.0.0.1", "203.0.113.3"]);
-
-        let ports = [("127.0.0.1", 80, None), ("10.0.0.1", 81, Some("TCP")), ("10.0.0.1", 82, Some("UDP"))];
-        printed.print_ports("web", Some("n1"), &ports);
-        assert_eq!(Vec::from_iter(printed.ports.iter().map(SocketAddr::to_string)), ["10.0.0.1:81"]);
     }
 }

@@ -1,0 +1,54 @@
+//! Lists the Compose ports that are public only because they were published before ports had a scope.
+
+use std::collections::BTreeMap;
+
+use copepod_api::{
+    Gate, Key,
+    compose::{
+        PROJECT_LABEL,
+        published_ports::{PublishedPort, PublishedRange},
+    },
+    resource::{DAEMON_SETS, DEPLOYMENTS, SERVICES},
+};
+use copepod_problems::{AlertRule, AlertSeverity, FindingSubject};
+use serde_json::Value;
+
+use super::StatusQuestion;
+use crate::{open_alerts::OpenAlert, rules::Symptom};
+
+/// An upgrade closes no port, so this is listed as a problem, but sends no alert.
+const PORT_STILL_PUBLIC: AlertRule = AlertRule { name: "PortStillPublic", severity: AlertSeverity::Warning, wait: 0 };
+
+pub(super) fn all(question: &StatusQuestion<'_>) -> Vec<OpenAlert> {
+    let mut by_namespace: BTreeMap<&str, (Vec<Value>, Vec<Value>)> = BTreeMap::new();
+    for resource in [SERVICES, DEPLOYMENTS, DAEMON_SETS] {
+        for object in question.objects(&resource).into_iter().filter(|it| it.meta.labels.contains_key(PROJECT_LABEL)) {
+            let (services, workloads) = by_namespace.entry(object.key.namespace()).or_default();
+            let list = if resource == SERVICES { services } else { workloads };
+            list.push(object.to_value());
+        }
+    }
+
+    let mut by_service: BTreeMap<Key, Vec<PublishedPort>> = BTreeMap::new();
+    for (namespace, (services, workloads)) in by_namespace {
+        for port in PublishedPort::of_compose(&services, &workloads).into_iter().filter(PublishedPort::is_unconfirmed) {
+            by_service.entry(Key::new(SERVICES, namespace, port.declared_by.as_str())).or_default().push(port);
+        }
+    }
+    by_service.iter().filter_map(|(key, ports)| problem(question, key, ports)).collect()
+}
+
+fn problem(question: &StatusQuestion<'_>, key: &Key, ports: &[PublishedPort]) -> Option<OpenAlert> {
+    let service = question.view.object(key).filter(|_| (question.may_read)(key))?;
+    let ranges = Vec::from_iter(PublishedRange::all(ports));
+    let names = Vec::from_iter(ranges.iter().map(|range| range.describe())).join(", ");
+    let message = format!("anybody can connect to {names}, which an earlier version of Copepod published");
+
+    let can_close = question.view.level() >= Gate::PrivatePorts.level();
+    let first = if can_close { "" } else { "finalize the upgrade and " };
+    let edit = ranges.first()?.publishing_edit();
+    let cure = format!("to make it private, {first}apply the Compose file again; to keep it public, first {edit}");
+
+    let symptom = Symptom::new(PORT_STILL_PUBLIC, FindingSubject::of(service), message, &cure);
+    Some(OpenAlert::waiting(&symptom, service.meta.creation_timestamp.unwrap_or(question.now)))
+}
