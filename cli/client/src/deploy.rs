@@ -14,12 +14,16 @@ use copepod_project::{
     compose::variables::report::VariableReport,
     identity::{ProjectClues, ProjectIdentity, ProjectUse, identify},
     plan::{DeployIntent, DeployPlan},
+    senders::Deployer,
 };
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use serde_json::json;
 
 use crate::{
+    cluster::workloads::typed,
     connection::Client,
     error::{CliError, CliResult},
-    manifests,
+    manifests, os,
     output::plain,
 };
 
@@ -72,8 +76,26 @@ pub fn warn(plan: &DeployPlan) {
         }
     }
     copepod_compose::bind_notes(&plan.steps.binds).iter().for_each(|note| eprintln!("note: {}", plain(note)));
+    manifests::print_left_out(&plan.steps);
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));
+}
+
+/// Finds out who deploys. Returns `None` for Kubernetes, which has no releases to record that in.
+pub async fn deployer(client: &Client) -> CliResult<Option<Deployer>> {
+    if client.limits().await?.is_none() {
+        return Ok(None);
+    }
+
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
+    let review: SelfSubjectReview = typed(&client.api::<SelfSubjectReview>(None).create(&review, false).await??)?;
+    let user = review.status.and_then(|status| status.user_info).unwrap_or_default();
+    Ok(Some(Deployer {
+        user: user.username.unwrap_or_default(),
+        is_shared: user.groups.iter().flatten().any(|group| group == copepod_identity::MASTERS_GROUP),
+        is_ci_job: std::env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str())),
+        host_name: os::host_name()?,
+    }))
 }
 
 /// Prints what a deploy would take from this machine alone.

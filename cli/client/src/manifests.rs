@@ -30,7 +30,10 @@ use crate::{
     cluster::targets,
     connection::{Client, rest_mapper::RestMapper},
     error::{CliError, CliResult, FailureCause, MISTAKES_MAX, combine_errors, foreign_messages},
+    output::{abridged, plain},
 };
+
+const LEFT_OUT_LISTED_MAX: usize = 20;
 
 /// The contents of all sources, before a cluster has been asked about their kinds.
 struct ParsedSources {
@@ -39,6 +42,14 @@ struct ParsedSources {
     objects: Vec<(String, ManifestPosition)>,
     definitions: Vec<Value>,
     mistakes: Vec<CliError>,
+}
+
+/// Prints the line that lists what stays on this machine.
+pub fn print_left_out(steps: &copepod_compose::ComposeSteps) {
+    if !steps.left_out.is_empty() {
+        let paths = abridged(steps.left_out.iter().map(|path| plain(path)), LEFT_OUT_LISTED_MAX);
+        eprintln!("note: .git and what Git ignores are not uploaded: {paths}");
+    }
 }
 
 /// Reads all sources, and finds the kind and namespace of each manifest. `namespace` is the value of `-n`.
@@ -73,6 +84,7 @@ pub async fn read_objects(sources: &ManifestSources) -> CliResult<Vec<Value>> {
     let ParsedSources { compose, objects, mut mistakes, .. } = parse(sources).await?;
     let converted = convert_offline(compose)?;
     converted.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    print_left_out(&converted.steps);
     for seed in converted.steps.seeds.iter().filter(|seed| seed.is_required) {
         let shown = seed.directory.display();
         eprintln!(

@@ -7,6 +7,7 @@ pub(crate) mod checkout;
 #[cfg(unix)]
 pub mod fd_limit;
 pub mod file_lock;
+pub(crate) mod git_command;
 pub mod limited_input;
 pub mod paths;
 #[cfg(unix)]

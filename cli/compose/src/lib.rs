@@ -58,6 +58,17 @@ pub trait ComposeHost {
         CopyLayout::default()
     }
 
+    /// Returns the relative paths that an upload of a directory leaves out: `.git`, and what Git ignores.
+    fn left_out(&self, _directory: &Path) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns why the source of a bind mount is not uploaded. `directories` are those of the project and of the
+    /// Compose file. `is_from_home` is true if the path begins with `~`.
+    fn withheld(&self, _path: &Path, _directories: [&Path; 2], _is_from_home: bool) -> Option<WithheldMount> {
+        None
+    }
+
     /// Returns whether Git tracks a file, or all files of a directory that has more than placeholders.
     fn is_tracked(&self, _path: &Path) -> bool {
         false
@@ -128,6 +139,17 @@ pub enum EnvFileUse {
     Interpolation,
     /// The `env_file` of a service.
     Service,
+}
+
+/// The source of a bind mount that is not uploaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithheldMount {
+    /// It has files, and is outside the project.
+    Outside,
+    /// It is `.git`, or a part of it.
+    Repository,
+    /// It would be one of those, but has no files.
+    Empty,
 }
 
 pub struct ProjectFile {
@@ -221,6 +243,20 @@ pub struct ComposeSteps {
     /// Why the project must not be applied beside its orphans.
     pub conflicts: Vec<String>,
     pub removed_files: Vec<RemovedFiles>,
+    /// The paths within uploaded directories that stay on this machine, relative to the project.
+    pub left_out: BTreeSet<String>,
+    /// The local files that are copied into Secrets, by a name that is the same in every checkout.
+    pub copied_files: BTreeMap<String, CopiedLocalFile>,
+}
+
+/// A file of a secret, a config or a read-only copy.
+pub struct CopiedLocalFile {
+    /// The path that the Compose file specifies.
+    pub source: PathBuf,
+    /// The path of the file below `source`, which is empty for `source` itself.
+    pub name: String,
+    /// Whether running services have the same content. This is `None` if they do not have the file.
+    pub is_unchanged: Option<bool>,
 }
 
 /// Files that a service loses from a read-only copy, because this checkout is missing them.
@@ -231,6 +267,8 @@ pub struct RemovedFiles {
     pub target: String,
     /// Such as `a.png and 2 more`.
     pub summary: String,
+    /// The checkout has the files, but Git ignores them.
+    pub is_ignored: bool,
 }
 
 /// An image to build.
@@ -288,6 +326,8 @@ pub struct ComposeSeed {
     /// If the path is a single file, its name in the volume.
     pub file_name: Option<&'static str>,
     pub kind: SeedKind,
+    /// The local path is not read, so the volume only gets its owner.
+    pub is_withheld: bool,
     /// The PVC does not exist, or its first copy is incomplete.
     pub is_new: bool,
     /// The PVC is new, and must not start empty.

@@ -207,7 +207,7 @@ impl ProjectInput {
         self.services(other).keys().any(|service| released.contains_key(service))
     }
 
-    fn machine(&self) -> &dyn ComposeHost {
+    pub(crate) fn machine(&self) -> &dyn ComposeHost {
         self.machine.as_deref().unwrap_or(&self.recording)
     }
 

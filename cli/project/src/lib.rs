@@ -16,5 +16,6 @@ pub mod images;
 pub mod manifest;
 pub mod paths;
 pub mod plan;
+pub mod senders;
 
 pub use error::{Decided, ProjectError, Undecided};

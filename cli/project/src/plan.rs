@@ -8,6 +8,7 @@ pub mod rollback;
 mod salts;
 mod selection;
 mod stale;
+mod untracked;
 pub mod variables;
 mod warnings;
 
@@ -44,9 +45,13 @@ use crate::{
     images::{ImageDigests, NEEDS_RELEASE, pushes, remove_pins},
     manifest::{self, ObjectManifest},
     paths::is_path,
+    senders::Deployer,
 };
 
 pub(crate) const IS_ORPHAN: &str = "is of a service that has left the Compose file";
+
+/// The fix for a read-only copy that has ignored files from an apply with 0.5.0 or earlier.
+pub const KEEP_IGNORED_FILES: &str = "to keep an ignored file or directory, give it a mount of its own";
 
 const PUSHED_IMAGES: Resource = Resource::known("copepod.io", "pushedimages");
 
@@ -72,6 +77,8 @@ pub struct DeployIntent {
     pub refresh: TagRefresh,
     /// The command applies nothing, so it misses no variable.
     pub is_for_names_only: bool,
+    /// Who applies the files of this machine. This is `None` for a command that sends none.
+    pub deployer: Option<Deployer>,
 }
 
 #[derive(Default)]
@@ -336,6 +343,9 @@ fn plan_compose(
         if !project.is_replay() {
             source.warnings = warnings.counts();
         }
+        if let Some(deployer) = &intent.deployer {
+            plan.hazards.extend(untracked::review(deployer, project, &steps, &mut source));
+        }
         order.source = json!(source);
     }
 
@@ -346,10 +356,15 @@ fn plan_compose(
 }
 
 fn removal_hazard(namespace: &str, files: &RemovedFiles) -> Hazard {
-    let RemovedFiles { service, source, target, summary } = files;
-    let effect = format!("remove from the service {service} the files that {source} is missing: {summary}");
-    Hazard::new(HazardKind::LosesWrites, format!("{namespace}/{service}{target}"), effect)
-        .with_fix("to keep the files, apply from a checkout that has them")
+    let RemovedFiles { service, source, target, summary, is_ignored } = files;
+    let (which, fix) = if *is_ignored {
+        (format!("in {source} that Git ignores"), KEEP_IGNORED_FILES)
+    } else {
+        (format!("that {source} is missing"), "to keep the files, apply from a checkout that has them")
+    };
+
+    let effect = format!("remove from the service {service} the files {which}: {summary}");
+    Hazard::new(HazardKind::LosesWrites, format!("{namespace}/{service}{target}"), effect).with_fix(fix)
 }
 
 /// Refuses an empty input, and removes what `get` prints but an apply must not send.

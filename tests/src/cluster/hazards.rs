@@ -101,6 +101,24 @@ const WORKLOAD_CASES: &[HazardCase] = &[
         is_repeatable: true,
     },
     HazardCase {
+        namespace: "replaced",
+        prepare: |scene| {
+            let file =
+                format!("{DATABASE}    secrets: [key]\nsecrets: {{key: {{file: key}}}}\n").replace("IMAGE", BUSYBOX);
+            for checkout in ["own", "teammate"] {
+                let directory = scene.directory.join(checkout);
+                fs::create_dir(&directory).expect("created");
+                fs::write(directory.join("compose.yaml"), &file).expect("written");
+                fs::write(directory.join("key"), checkout).expect("written");
+            }
+            scene.ok("apply -f own --wait");
+        },
+        command: "apply -f teammate --wait",
+        ids: &["replaces-content:replaced/shop/key"],
+        guarded: "releases",
+        is_repeatable: true,
+    },
+    HazardCase {
         namespace: "edited",
         prepare: |scene| {
             scene.deploy(&format!("{DATABASE}    environment: [\"MODE=${{MODE:-first}}\"]\n"));

@@ -2,15 +2,15 @@
 
 use std::{
     collections::BTreeSet,
-    io::{Seek, Write},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
 };
 
 use copepod_api::Timestamp;
-use copepod_compose::with_slashes;
 
-use crate::manifests;
+use crate::{
+    manifests,
+    os::git_command::{git, git_with_input, input_of},
+};
 
 /// The commit that a directory is at, with `-dirty` if tracked files differ from it; empty outside a Git repository.
 pub fn commit(directory: &Path) -> String {
@@ -86,61 +86,9 @@ pub fn unignored_files(path: &Path) -> Option<BTreeSet<PathBuf>> {
     Some(listed.split_terminator('\0').map(|name| directory.join(name)).collect())
 }
 
-/// Returns those of the paths below `top` that Git ignores, or would ignore if they existed.
-pub fn ignored(top: &Path, paths: &[&str]) -> Option<BTreeSet<String>> {
-    let directory = top.ancestors().find(|directory| directory.is_dir())?;
-    let prefix = with_slashes(&top.strip_prefix(directory).ok()?.join(""));
-    let prefix = if prefix.is_empty() { "./".to_owned() } else { format!("./{}/", prefix.trim_end_matches('/')) };
-
-    let input = input_of(&paths.iter().flat_map(|path| [&prefix, *path, "\0"]).collect::<String>())?;
-    let listed = git_with_input(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input)?;
-    Some(listed.split_terminator('\0').filter_map(|path| path.strip_prefix(&prefix)).map(str::to_owned).collect())
-}
-
-/// Returns whether Git ignores a new file in a directory. The directory does not have to be readable.
-pub fn ignores_content(directory: &Path) -> bool {
-    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return false };
-    ignored(parent, &[&format!("{}/file", name.display())]).is_some_and(|paths| !paths.is_empty())
-}
-
-/// Returns the output of a Git command that succeeds.
-fn git(directory: &Path, words: &[&str]) -> Option<String> {
-    git_with_input(directory, words, Stdio::null())
-}
-
-fn input_of(text: &str) -> Option<Stdio> {
-    let mut file = tempfile::tempfile().ok()?;
-    file.write_all(text.as_bytes()).ok()?;
-    file.rewind().ok()?;
-    Some(file.into())
-}
-
-fn git_with_input(directory: &Path, words: &[&str], input: Stdio) -> Option<String> {
-    let mut command = Command::new("git");
-    command.args(["--no-optional-locks", "-c", "core.fsmonitor=false", "-C"]).arg(directory).args(words);
-    command.env("GIT_NO_LAZY_FETCH", "1").stdin(input);
-
-    let output = command.output().ok().filter(|output| output.status.success())?;
-    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    #[ignore = "needs git"]
-    fn missing_files_can_be_ignored() {
-        let directory = tempfile::tempdir().unwrap();
-        let top = directory.path();
-        git(top, &["init"]).unwrap();
-        std::fs::write(top.join(".gitignore"), "/clone/\n*.json").unwrap();
-
-        for (mount, expected) in [("", "a/b.json"), ("data", "a/b.json"), ("clone", ":c a/b.json")] {
-            let found = ignored(&top.join(mount), &["a/b.json", ":c"]).unwrap();
-            assert_eq!(Vec::from_iter(found).join(" "), expected, "{mount}");
-        }
-    }
 
     #[test]
     #[ignore = "needs git"]

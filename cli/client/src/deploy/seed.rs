@@ -16,7 +16,10 @@ mod written;
 
 use std::time::Duration;
 
-use copepod_api::json::{has, list_at, set_field, text_at};
+use copepod_api::{
+    hazards::Hazard,
+    json::{has, list_at, set_field, text_at},
+};
 use copepod_compose::{ComposeSeed, SEEDING_ANNOTATION, SeedKind};
 use copepod_project::manifest::ObjectManifest;
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -26,7 +29,7 @@ use serde_json::{Value, json};
 use self::{receiver::ReceiverPod, transfer::SeedTransfer};
 use crate::{
     connection::Client,
-    deploy::send::MANAGER,
+    deploy::{self, send::MANAGER},
     error::{CliError, CliResult, if_found, unless_forbidden},
     manifests::refusal_of,
     output::{list, plain, with_progress},
@@ -62,9 +65,16 @@ impl<'a> SeedPlan<'a> {
             report: |line| println!("{line}"),
             is_forced: false,
         };
+        if seeds.is_empty() {
+            return Ok(plan);
+        }
+
+        let deployer = deploy::deployer(client).await?.unwrap_or_default();
         for seed in seeds {
             let Some(claim) = claims(manifests).find(|claim| claim.name == seed.claim) else { continue };
-            let Some(transfer) = SeedTransfer::prepare(client, &claim.namespace, seed).await? else { continue };
+            let Some(transfer) = SeedTransfer::prepare(client, &claim.namespace, seed, &deployer).await? else {
+                continue;
+            };
             if !seed.is_new {
                 plan.transfers.push((claim, transfer));
                 continue;
@@ -86,8 +96,15 @@ impl<'a> SeedPlan<'a> {
 
         let first_copies = plan.transfers.iter().map(|(_, transfer)| transfer).filter(|it| it.seed.is_new);
         let databases = first_copies.filter_map(|it| hazards::open_database(&it.tree.entries, &it.subject()));
-        client.obtain_consent(Vec::from_iter(databases)).await?;
+        let of_mirrors = plan.transfers.iter().flat_map(|(_, transfer)| transfer.mirror_hazards());
+        let found: Vec<Hazard> = databases.chain(of_mirrors).collect();
+        client.obtain_consent(found).await?;
         Ok(plan)
+    }
+
+    /// Returns the hazards that `send` finds, unless a container has changed the files. It needs no pod.
+    pub fn possible_replacements(&self) -> Vec<Hazard> {
+        self.transfers.iter().filter_map(|(_, transfer)| transfer.possible_replacement()).collect()
     }
 
     pub fn has_changes(&self) -> bool {
@@ -165,20 +182,31 @@ impl<'a> SeedPlan<'a> {
         Ok(())
     }
 
-    /// Compares the tracked files that the release changes with all volumes, before anything is sent.
+    /// Compares tracked files, and those that somebody else has sent, with all volumes before anything is sent.
     async fn check_all(&mut self, client: &Client, pod: &mut ReceiverPod<'_>) -> CliResult {
         let mut overwrites = Vec::new();
-        for (claim, transfer) in self.transfers.iter_mut().filter(|(_, transfer)| transfer.needs_check()) {
+        let mut replacements = Vec::new();
+        for (claim, transfer) in &mut self.transfers {
+            let may_replace = transfer.possible_replacement().is_some();
+            if !transfer.needs_check() && !may_replace {
+                continue;
+            }
+
             let doing = format!("comparing {} with the PVC {}", transfer.seed.directory.display(), claim.name);
             with_progress(|| doing.clone(), pod.start(transfer.seed)).await.map_err(|error| failure(&doing, error))?;
-            overwrites.extend(with_progress(|| doing.clone(), transfer.check(pod)).await?);
+            if transfer.needs_check() {
+                overwrites.extend(with_progress(|| doing.clone(), transfer.check(pod)).await?);
+            }
+            if may_replace {
+                replacements.extend(with_progress(|| doing.clone(), transfer.check_replacements(pod)).await?);
+            }
         }
 
         for overwrite in overwrites.iter().filter(|_| self.is_forced) {
             eprintln!("with --force, this will {}", overwrite.effect);
             client.consent().specify(overwrite.id.clone());
         }
-        client.obtain_consent(overwrites).await
+        client.obtain_consent([overwrites, replacements].concat()).await
     }
 
     /// Creates the PVCs that get files, and those that the receiving pods mount beside them.

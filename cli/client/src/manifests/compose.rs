@@ -13,7 +13,8 @@ use std::{
 use clap::Args;
 use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{
-    ComposeHost, ComposeProject, EnvFileUse, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, env_file_key, with_slashes,
+    ComposeHost, ComposeProject, EnvFileUse, MOUNT_BYTES_MAX, MOUNT_FILES_MAX, ProjectFile, WithheldMount,
+    env_file_key, with_slashes,
 };
 use copepod_project::{
     compose::{
@@ -27,12 +28,16 @@ use copepod_project::{
 
 use super::{
     download,
-    mounted_tree::{MountedTree, MountedTreeFile},
+    mounted_tree::{self, MountedTree, MountedTreeFile},
     sources, tracked_tree,
 };
 use crate::{
     error::{CliError, CliResult, ErrorContext},
-    os::{self, checkout::Checkout, limited_input},
+    os::{
+        self,
+        checkout::{Checkout, withheld_mount},
+        limited_input,
+    },
 };
 
 thread_local! {
@@ -278,6 +283,20 @@ impl ComposeHost for Machine {
         }
         // Errors are reported by `files`.
         MountedTree::list(path).unwrap_or_default().layout
+    }
+
+    fn left_out(&self, directory: &Path) -> Vec<String> {
+        // Errors are reported when the files are read.
+        let Some(top) = os::canonical(directory).ok().filter(|_| self.only.is_none()) else { return Vec::new() };
+        let Ok(paths) = mounted_tree::left_out(&top) else { return Vec::new() };
+        paths.iter().filter_map(|path| path.strip_prefix(&top).ok()).map(with_slashes).collect()
+    }
+
+    fn withheld(&self, path: &Path, directories: [&Path; 2], is_from_home: bool) -> Option<WithheldMount> {
+        if self.only.is_some() {
+            return Some(WithheldMount::Empty);
+        }
+        withheld_mount(path, directories, os::home_directory().as_deref(), is_from_home)
     }
 
     fn is_tracked(&self, path: &Path) -> bool {

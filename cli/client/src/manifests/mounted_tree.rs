@@ -1,15 +1,26 @@
 //! Lists a mounted file or directory of this machine, to copy it into the cluster.
 
 use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, Metadata},
     io,
     path::{Path, PathBuf},
+    rc::Rc,
 };
 
 use copepod_api::compose::copies::{self, CopyLayout};
 use copepod_compose::{MOUNT_BYTES_MAX, MOUNT_FILES_MAX, OBJECT_BYTES_MAX, with_slashes};
 
-use crate::os;
+use crate::os::{self, checkout::Checkout};
+
+/// Canonical paths that are not uploaded.
+type LeftOutPaths = Rc<BTreeSet<PathBuf>>;
+
+thread_local! {
+    /// A conversion lists each mount many times, and Git is asked once.
+    static LEFT_OUT: RefCell<BTreeMap<PathBuf, Result<LeftOutPaths, String>>> = RefCell::default();
+}
 
 /// The entries at and below a path. Symlinks that stay within it are followed too, because a copy below cluster level 4
 /// has their files instead.
@@ -19,6 +30,7 @@ pub struct MountedTree {
     pub layout: CopyLayout,
     /// Whether the listing stopped at `MOUNT_FILES_MAX`.
     pub is_truncated: bool,
+    left_out: LeftOutPaths,
 }
 
 pub struct MountedTreeFile {
@@ -31,7 +43,7 @@ pub struct MountedTreeFile {
 impl MountedTree {
     pub fn list(top: &Path) -> Result<MountedTree, String> {
         let top = os::canonical(top).map_err(|error| format!("{}: {error}", top.display()))?;
-        let mut tree = MountedTree::default();
+        let mut tree = MountedTree { left_out: left_out(&top)?, ..MountedTree::default() };
         let mut pending = vec![top.clone()];
         for _ in 0..MOUNT_FILES_MAX {
             let Some(path) = pending.pop() else { break };
@@ -57,7 +69,10 @@ impl MountedTree {
 
         if path.is_symlink() {
             let target = fs::read_link(path)?;
-            let is_followed = os::canonical(path).is_ok_and(|real| real.starts_with(top) && !path.starts_with(real));
+            let is_followed = os::canonical(path).is_ok_and(|real| {
+                let is_sent = real.starts_with(top) && !real.ancestors().any(|above| self.left_out.contains(above));
+                is_sent && !path.starts_with(real)
+            });
             // An absolute link into the directory would be broken in the container.
             let is_replaced = is_followed && target.is_absolute();
             if !is_replaced && !self.is_linked(&name) {
@@ -70,8 +85,14 @@ impl MountedTree {
 
         let metadata = path.metadata()?;
         if metadata.is_dir() {
-            let mut children = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-            children.retain(|child| !child.ends_with(".git"));
+            let real = os::canonical(path)?;
+            let mut children = Vec::new();
+            for entry in fs::read_dir(path)? {
+                let name = entry?.file_name();
+                if !self.left_out.contains(&real.join(&name)) {
+                    children.push(path.join(name));
+                }
+            }
             if children.is_empty() && !name.is_empty() && !self.is_linked(&name) {
                 self.layout.directories.insert(name);
             }
@@ -91,4 +112,13 @@ impl MountedTree {
     fn is_linked(&self, name: &str) -> bool {
         self.layout.links.keys().any(|link| Path::new(name).starts_with(link))
     }
+}
+
+/// Returns the paths below a canonical directory that are not uploaded.
+pub fn left_out(top: &Path) -> Result<LeftOutPaths, String> {
+    let find = || {
+        let paths = Checkout::default().left_out(top, &[]);
+        paths.map(Rc::new).map_err(|error| format!("{}: {error}", top.display()))
+    };
+    LEFT_OUT.with_borrow_mut(|known| known.entry(top.to_owned()).or_insert_with(find).clone())
 }

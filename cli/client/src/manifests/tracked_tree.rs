@@ -27,6 +27,12 @@ pub fn read(checkout: &Checkout, top: &Path, room: usize) -> Result<Option<Track
     let mut found = Vec::new();
     for path in paths {
         let name = with_slashes(path.strip_prefix(&top).unwrap_or(&path));
+        // A tracked directory may have been replaced by a symlink that leads elsewhere.
+        let directory = path.parent().filter(|_| path != top).and_then(|parent| os::canonical(parent).ok());
+        if directory.is_some_and(|directory| !directory.starts_with(&top)) {
+            continue;
+        }
+
         match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => found.push((name, path, metadata)),
             // The directory of a placeholder often belongs to a local database.

@@ -5,6 +5,7 @@
 //! For other files, the content decides. On Linux and macOS, files are taken as they are.
 
 mod git_index;
+mod left_out;
 
 use std::{
     cell::RefCell,
@@ -16,6 +17,7 @@ use std::{
 };
 
 use git_index::{GitIndex, GitIndexEntry};
+pub use left_out::withheld_mount;
 
 use crate::os;
 

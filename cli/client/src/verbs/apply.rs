@@ -106,6 +106,9 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         intent.refresh = TagRefresh::All;
     }
     intent.builds = apply.build;
+    if !checkout.compose.is_empty() {
+        intent.deployer = deploy::deployer(client).await?;
+    }
     if apply.create_namespace {
         super::create::ensure_namespace(client, scope, review_first_apply(client, &intent, &checkout)).await?;
     }
@@ -260,6 +263,7 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
     files.is_forced = apply.options.force;
     if apply.dry_run {
         files.print();
+        client.obtain_consent(files.possible_replacements()).await?;
     } else {
         // Whatever is written ahead of the transaction waits for its review.
         let mut is_release = true;

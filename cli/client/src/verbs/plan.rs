@@ -76,6 +76,9 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     if plan.pull {
         intent.refresh = TagRefresh::All;
     }
+    if !checkout.compose.is_empty() {
+        intent.deployer = deploy::deployer(client).await?;
+    }
     let mut planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
     planned.repeated_warnings.clear();
     deploy::warn(&planned);
@@ -117,6 +120,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
 
     let files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    client.obtain_consent(files.possible_replacements()).await?;
     set_field(&mut forecast, ["sentFiles"], files.to_json());
     if plan.output.is_none() {
         steps.binds.iter().for_each(|bind| println!("{bind}"));

@@ -22,7 +22,9 @@ use super::{
     mounts::{self, ServiceMount},
     replacement, workload,
 };
-use crate::{BindKind, Checked, ComposeBind, RemovedFiles, is_placeholder, tree::YamlNode, with_slashes};
+use crate::{
+    BindKind, Checked, ComposeBind, RemovedFiles, WithheldMount, is_placeholder, tree::YamlNode, with_slashes,
+};
 
 /// Returns each path that services mount, once. Mistakes are reported when each mount is added.
 pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
@@ -63,8 +65,12 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mount: ServiceMount) -> 
 
     let storage = bind.storage(project);
     let is_created = at.flag("bind.create_host_path", true)? && !matches!(storage, BindStorage::Copy);
-    if !is_created && matches!(project.host.files(&bind.path), Ok(None)) {
+    if let Some(withheld) = bind.withheld {
+        check_withheld(project, &mount, &bind, &storage, withheld)?;
+    } else if !is_created && matches!(project.host.files(&bind.path), Ok(None)) {
         project.warn(at, format!("{written} does not exist"));
+    } else {
+        files::note_left_out(project, &bind.path);
     }
 
     let (kind, claim) = match storage {
@@ -135,6 +141,37 @@ fn is_docker_state(path: &Path) -> bool {
     directories.iter().any(|directory| path == Path::new(directory))
 }
 
+/// Refuses a new mount whose files are not uploaded. A running mount keeps the files that it has.
+fn check_withheld(
+    project: &mut Project,
+    mount: &ServiceMount,
+    bind: &ProjectBind,
+    storage: &BindStorage,
+    withheld: WithheldMount,
+) -> Checked {
+    let (why, advice) = match withheld {
+        WithheldMount::Empty => return Ok(()),
+        WithheldMount::Repository => ("belongs to Git", "pass what the service needs from it in a variable or a file"),
+        WithheldMount::Outside => (
+            "is outside the project",
+            "to send them on purpose, list a file under `secrets`, or make a directory the `x-copepod.seed` of a named \
+             volume; an absolute path mounts the node's files",
+        ),
+    };
+    let is_running = match storage {
+        BindStorage::Copy => bind.has_live_copy(project),
+        BindStorage::Volume => claims::exists(project, &bind.claim_name(project)),
+        BindStorage::Within(outer) => claims::exists(project, &outer.claim_name(project)),
+    };
+
+    let problem = format!("{} {why}, so its files are not uploaded", mount.source);
+    if !is_running && !project.host.allows_missing_files() {
+        return Err(mount.at.message(format!("{problem}; {advice}")));
+    }
+    project.warn(mount.at, format!("{problem}, and the running mount keeps its content; {advice}"));
+    Ok(())
+}
+
 /// Returns `None` for a path of the node.
 fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option<ProjectBind<'a>>> {
     let (path, top) = (mount.at.resolve(mount.source, project.host)?, &mount.at.file.directory);
@@ -146,6 +183,7 @@ fn of_project<'a>(project: &Project, mount: &ServiceMount<'a>) -> Checked<Option
     let below = path.strip_prefix(&project.model.directory).ok().and_then(Path::to_str);
     Ok(Some(ProjectBind {
         key: with_slashes(Path::new(below.unwrap_or(mount.source))),
+        withheld: project.host.withheld(&path, [&project.model.directory, top], mount.source.starts_with('~')),
         path,
         is_marked_read_only: !mount.is_writable(),
         is_marked_writable: mount.is_marked_writable(),
@@ -164,7 +202,9 @@ fn add_volume(
 ) -> Checked<String> {
     let name = bind.claim_name(project);
     let is_file = bind.is_file(project);
-    let claim = BindClaim { name: &name, path: &bind.path, extension: bind.extension, is_file, is_mirror: false };
+    let is_withheld = bind.withheld.is_some();
+    let claim =
+        BindClaim { name: &name, path: &bind.path, extension: bind.extension, is_file, is_mirror: false, is_withheld };
     let source = claims::add_bind(project, at, claim)?;
 
     if is_file {
@@ -184,14 +224,20 @@ fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &P
             pod.annotate(READ_ONLY_ANNOTATION, &bind.secret_name(project));
         }
     }
-    if !project.options.is_portable && (bind.has_live_mirror(project) || project.host.is_too_large(&bind.path)) {
+    let is_too_large = || bind.withheld.is_none() && project.host.is_too_large(&bind.path);
+    if !project.options.is_portable && (bind.has_live_mirror(project) || is_too_large()) {
         return add_mirror(project, pod, mount, bind).map(Some);
     }
 
-    let found = CopiedFiles::read(project, &bind.path).map_err(|why| {
-        mount.at.message(format!("{why}; add the files to the image, or mount an absolute path of the nodes"))
-    })?;
-    if loses_files(project, bind, found.as_ref()) && !project.host.allows_missing_files() {
+    let name = bind.secret_name(project);
+    let found = match bind.withheld {
+        Some(_) => CopiedFiles::running(project, &name),
+        None => CopiedFiles::read(project, &bind.path).map_err(|why| {
+            mount.at.message(format!("{why}; add the files to the image, or mount an absolute path of the nodes"))
+        })?,
+    };
+    let drops_ignored_files = note_ignored_files(project, pod, mount, bind);
+    if !drops_ignored_files && loses_files(project, bind, found.as_ref()) && !project.host.allows_missing_files() {
         return Err(mount.at.message(format!(
             "the running service has files from {} that this checkout is missing; add them, or leave a completely \
              empty directory there to remove them from the service",
@@ -203,7 +249,6 @@ fn add_copy(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &P
     note_removed_files(project, pod, mount, bind, &copy);
     omit_inner_volumes(project, bind, &mut copy);
 
-    let name = bind.secret_name(project);
     files::add_copy(project, pod, mount.at, &name, copy, mount.fields.clone())?;
     Ok(None)
 }
@@ -236,52 +281,80 @@ fn warn_of_copy(project: &mut Project, mount: &ServiceMount, bind: &ProjectBind)
     }
 }
 
+/// Records the files of a running copy that are now left out because Git ignores them. Returns whether there are any.
+fn note_ignored_files(project: &mut Project, pod: &Pod, mount: &ServiceMount, bind: &ProjectBind) -> bool {
+    if bind.withheld.is_some() || project.host.allows_missing_files() {
+        return false;
+    }
+
+    let left_out = files::left_out(project, &bind.path);
+    let mut ignored = running_paths(project, bind);
+    ignored.retain(|path| !files::has_own_mount(project, &bind.path, path) && is_below_any(path, &left_out));
+
+    let Some(files) = removed_files(pod, mount, &ignored) else { return false };
+    project.steps.removed_files.push(RemovedFiles { is_ignored: true, ..files });
+    true
+}
+
 /// Records the files that a running copy loses. They may exist only in a teammate's checkout, because Git ignores them.
 fn note_removed_files(project: &mut Project, pod: &Pod, mount: &ServiceMount, bind: &ProjectBind, copy: &CopiedFiles) {
-    let local: BTreeSet<&str> = copy.files.iter().map(|file| file.path.as_str()).collect();
+    let local: BTreeSet<String> = copy.files.iter().map(|file| file.path.clone()).collect();
     let is_single_file = local.contains("");
     let is_from_git = project.host.is_tracked(&bind.path) && project.host.was_tracked(&bind.path);
-    if is_single_file || is_from_git || project.host.allows_missing_files() {
+    if is_single_file || is_from_git || bind.withheld.is_some() || project.host.allows_missing_files() {
         return;
     }
 
-    let running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
-    let running: BTreeSet<&str> = running.map(|item| text_at(item, "path")).collect();
-    let removed = Vec::from_iter(running.difference(&local).filter(|path| !is_placeholder(path)));
-    let Some(first) = removed.first() else { return };
-
-    let others = if removed.len() > 1 { format!(" and {} more", removed.len() - 1) } else { String::new() };
-    let summary = format!("{first}{others}");
+    let running = running_paths(project, bind);
+    let left_out = project.host.left_out(&bind.path);
+    let removed = running.difference(&local).filter(|path| !is_below_any(path, &left_out)).cloned().collect();
+    let Some(files) = removed_files(pod, mount, &removed) else { return };
 
     // Each build of assets replaces files with others of new names, so a hazard for that would recur on every deploy.
     if local.difference(&running).any(|path| !is_placeholder(path)) {
-        let (written, advice) = (mount.source, "if that is not intended, apply from a checkout that has all files");
-        project.warn(mount.at, format!("the service loses files that {written} is missing: {summary}; {advice}"));
+        let RemovedFiles { source, summary, .. } = files;
+        let advice = "if that is not intended, apply from a checkout that has all files";
+        project.warn(mount.at, format!("the service loses files that {source} is missing: {summary}; {advice}"));
         return;
     }
+    project.steps.removed_files.push(files);
+}
 
-    let files = RemovedFiles {
+/// Returns the paths of the files in a running copy, without placeholders.
+fn running_paths(project: &Project, bind: &ProjectBind) -> BTreeSet<String> {
+    let items = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
+    items.map(|item| text_at(item, "path")).filter(|path| !is_placeholder(path)).map(str::to_owned).collect()
+}
+
+fn is_below_any(path: &str, tops: &[String]) -> bool {
+    tops.iter().any(|top| Path::new(path).starts_with(top))
+}
+
+fn removed_files(pod: &Pod, mount: &ServiceMount, paths: &BTreeSet<String>) -> Option<RemovedFiles> {
+    let first = paths.first()?;
+    let others = if paths.len() > 1 { format!(" and {} more", paths.len() - 1) } else { String::new() };
+    Some(RemovedFiles {
         service: dns_label(&pod.service.key),
         source: mount.source.to_string(),
         target: text_at(&mount.fields, "mountPath").to_owned(),
-        summary,
-    };
-    project.steps.removed_files.push(files);
+        summary: format!("{first}{others}"),
+        is_ignored: false,
+    })
 }
 
 /// Returns whether a checkout has none of the files of a running copy, as happens when Git ignores them.
 fn loses_files(project: &Project, bind: &ProjectBind, found: Option<&CopiedFiles>) -> bool {
     let is_missing =
         found.is_none_or(|copy| !copy.files.is_empty() && copy.files.iter().all(|file| is_placeholder(&file.path)));
-    let mut running = bind.live_copies(project).into_iter().flat_map(|source| list_at(source, "items"));
-    is_missing && running.any(|item| !is_placeholder(text_at(item, "path")))
+    is_missing && !running_paths(project, bind).is_empty()
 }
 
 /// Mounts a PVC that each apply makes equal to the local files, and returns its name.
 fn add_mirror(project: &mut Project, pod: &mut Pod, mount: &ServiceMount, bind: &ProjectBind) -> Checked<String> {
     let name = bind.mirror_name(project);
     let is_file = bind.is_file(project);
-    let claim = BindClaim { name: &name, path: &bind.path, extension: None, is_file, is_mirror: true };
+    let is_withheld = bind.withheld.is_some();
+    let claim = BindClaim { name: &name, path: &bind.path, extension: None, is_file, is_mirror: true, is_withheld };
     let source = claims::add_bind(project, mount.at, claim)?;
 
     let mut fields = mount.fields.clone();

@@ -31,6 +31,8 @@ pub(super) struct BindClaim<'a> {
     pub is_file: bool,
     /// The PVC is a read-only copy.
     pub is_mirror: bool,
+    /// Nothing is uploaded from the path.
+    pub is_withheld: bool,
 }
 
 /// Whether the cluster has a PVC, with all that it was to begin with.
@@ -107,6 +109,7 @@ pub(super) fn add(
     if let Some(directory) = seed {
         project.host.note_data(&directory);
         if !exists(project, name) {
+            files::note_left_out(project, &directory);
             let claim = name.to_owned();
             add_seed(
                 project,
@@ -123,7 +126,11 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
     let is_new = !exists(project, bind.name);
     binds::tracked::add(project, at, &bind)?;
 
-    let has_files = has_files(project, bind.path);
+    if bind.is_withheld && !is_new {
+        return Ok(volume);
+    }
+
+    let has_files = !bind.is_withheld && has_files(project, bind.path);
     if has_files {
         project.host.note_data(bind.path);
     }
@@ -137,6 +144,7 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             image: seed_image(bind.extension)?,
             is_new,
             is_required: is_new && has_files,
+            is_withheld: bind.is_withheld,
             ..ComposeSeed::default()
         };
         add_seed(project, seed);

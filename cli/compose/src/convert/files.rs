@@ -1,6 +1,8 @@
 //! Files that travel with a project, in ConfigMaps and Secrets: `configs`, `secrets`, and binds of its directory.
 
-use std::path::Path;
+mod running;
+
+use std::path::{Path, PathBuf};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_api::{
@@ -17,13 +19,16 @@ use serde_json::{Value, json};
 use sha2::Digest;
 
 use super::{Pod, Project, dns_label, is_external, list, mounts, push, replacement, short_hash};
-use crate::{Checked, OBJECT_BYTES_MAX, ProjectFile, tree::YamlNode, with_slashes};
+use crate::{Checked, CopiedLocalFile, OBJECT_BYTES_MAX, ProjectFile, env_file_key, tree::YamlNode, with_slashes};
 
 /// The name of a single file in its volume.
 pub(super) const CONTENT: &str = "content";
 
 /// The mode of a file that every user may read.
 const READABLE: u32 = 0o444;
+
+/// Where an init container finds the parts of a large file.
+const PARTS_PATH: &str = "/.parts";
 
 /// The content of one mount.
 #[derive(Default)]
@@ -32,13 +37,16 @@ pub(super) struct CopiedFiles {
     layout: CopyLayout,
     /// The mode of all files, if the Compose file specifies one.
     mode: Option<u32>,
+    /// The local path that they were read from.
+    source: Option<PathBuf>,
 }
 
 impl CopiedFiles {
     /// Reads a file or directory. Returns `None` if it does not exist.
     pub fn read(project: &Project, path: &Path) -> Result<Option<CopiedFiles>, String> {
         let files = project.host.files(path)?;
-        Ok(files.map(|files| CopiedFiles { files, layout: project.host.layout(path), mode: None }))
+        let source = Some(path.to_owned());
+        Ok(files.map(|files| CopiedFiles { files, layout: project.host.layout(path), mode: None, source }))
     }
 
     /// Removes everything at and below a relative path.
@@ -49,6 +57,27 @@ impl CopiedFiles {
         self.layout.directories.retain(|name| is_kept(name));
         self.layout.owners.retain(|name, _| is_kept(name));
     }
+}
+
+/// Records what an upload of a directory leaves out. A path that has a mount of its own is judged by that mount.
+pub(super) fn note_left_out(project: &mut Project, directory: &Path) {
+    for name in left_out(project, directory) {
+        project.steps.left_out.insert(env_file_key(&project.model.directory, &directory.join(name)));
+    }
+}
+
+/// Returns the relative paths that an upload of a directory leaves out, and that no mount within it covers.
+pub(super) fn left_out(project: &Project, directory: &Path) -> Vec<String> {
+    let mut names = project.host.left_out(directory);
+    names.retain(|name| !has_own_mount(project, directory, name));
+    names
+}
+
+/// Returns whether a path in a directory is at or below another bind mount within that directory.
+pub(super) fn has_own_mount(project: &Project, directory: &Path, name: &str) -> bool {
+    let path = directory.join(name);
+    let mut mounted = project.binds.iter().map(|bind| bind.path.as_path());
+    mounted.any(|inner| inner != directory && inner.starts_with(directory) && path.starts_with(inner))
 }
 
 /// Returns whether nodes turn the pod's copies into plain files. A service that runs without that gets it when its pod
@@ -87,6 +116,9 @@ pub(super) fn add_configs_and_secrets(project: &mut Project, pod: &mut Pod, serv
             }
 
             let mut copy = content(project, definition)?;
+            if let Some(source) = &copy.source {
+                note_left_out(project, source);
+            }
             copy.mode = mode;
             copy.layout = CopyLayout { uid, gid, ..copy.layout };
             if mode.or(uid).or(gid).is_some() {
@@ -177,7 +209,8 @@ struct Carrier<'a> {
 impl Carrier<'_> {
     fn mount(&self, project: &mut Project, pod: &mut Pod, copy: CopiedFiles, mut fields: Value) -> Checked {
         self.warn_of_form(project, pod, &copy);
-        let CopiedFiles { mut files, mut layout, mode } = copy;
+        self.note_local_files(project, &copy);
+        let CopiedFiles { mut files, mut layout, mode, .. } = copy;
         let is_plain = has_plain_copies(project, pod);
         files.iter_mut().for_each(|file| file.mode = mode.unwrap_or(copied_mode(file.mode, is_plain)));
 
@@ -202,10 +235,24 @@ impl Carrier<'_> {
         Ok(())
     }
 
+    /// Records how each local file compares with the one that running services have.
+    fn note_local_files(&self, project: &mut Project, copy: &CopiedFiles) {
+        let Some(source) = &copy.source else { return };
+        let running = CopiedFiles::running(project, self.name).unwrap_or_default();
+
+        for file in &copy.files {
+            let is_unchanged =
+                running.files.iter().find(|it| it.path == file.path).map(|it| it.content == file.content);
+            let local = CopiedLocalFile { source: source.clone(), name: file.path.clone(), is_unchanged };
+            project.steps.copied_files.insert(format!("{}/{}", self.name, file.path), local);
+        }
+    }
+
     /// Gives private files the owners that they have in the running service, because each teammate has another UID.
     fn keep_running_owners(&self, project: &Project, pod: &Pod, layout: &mut CopyLayout) {
         let templates = replacement::live_templates(project, pod.service);
-        let Some(running) = templates.into_iter().find_map(|template| self.layout_in(template)) else { return };
+        let layout_in = |template| running::layout(template, running::volume(template, self.name)?);
+        let Some(running) = templates.into_iter().find_map(layout_in) else { return };
 
         for (name, owner) in &mut layout.owners {
             if let Some(kept) = running.owners.get(name)
@@ -214,15 +261,6 @@ impl Carrier<'_> {
                 *owner = *kept;
             }
         }
-    }
-
-    /// Returns the layout with which a pod template mounts these objects.
-    fn layout_in(&self, template: &Value) -> Option<CopyLayout> {
-        let volume = list_at(template, "spec.volumes").iter().find(|volume| {
-            list_at(volume, "projected.sources").iter().any(|source| text_at(source, "secret.name") == self.name)
-        })?;
-        let key = format!("{COPY_ANNOTATION_PREFIX}{}", text_at(volume, "name"));
-        serde_json::from_str(template["metadata"]["annotations"][key].as_str()?).ok()
     }
 
     /// Warns of what a copy with symlinks into `..data` cannot have, and of what changes when it becomes plain.
@@ -273,11 +311,13 @@ impl Carrier<'_> {
         let parts = self.store(project, pod, &parts)?;
         let parts = mounts::declare(pod, parts);
         let whole = mounts::attach(pod, json!({"emptyDir": {"medium": "Memory"}}), fields);
-        let script =
-            format!("cd /.whole && rm -f {CONTENT} && cat /.parts/* >{CONTENT} && chmod {:o} {CONTENT}", file.mode);
+        let script = format!(
+            "cd /.whole && rm -f {CONTENT} && cat {PARTS_PATH}/* >{CONTENT} && chmod {:o} {CONTENT}",
+            file.mode
+        );
         let mut joiner = json!({
             "name": format!("join-{whole}"), "command": ["/bin/sh", "-c", script],
-            "volumeMounts": [{"name": parts, "mountPath": "/.parts"}, {"name": whole, "mountPath": "/.whole"}],
+            "volumeMounts": [{"name": parts, "mountPath": PARTS_PATH}, {"name": whole, "mountPath": "/.whole"}],
         });
         for field in ["image", "imagePullPolicy", "resources", "securityContext"] {
             pod.container.get(field).into_iter().for_each(|value| joiner[field] = value.clone());

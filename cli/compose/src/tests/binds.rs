@@ -8,7 +8,8 @@ use copepod_api::compose::{
 use super::*;
 
 /// A checkout with these files. Git tracks those whose text begins with `tracked`, and those with `private` have mode 0600.
-/// The text of the file `owner` is the UID that owns `key`. People have UIDs from 500 on.
+/// The text of the file `owner` is the UID that owns `key`. People have UIDs from 500 on. Git ignores the files
+/// whose text is `ignored`. The file `outside` puts all mounts outside the project.
 struct Checkout<'a>(Files<'a>);
 
 impl ComposeHost for Checkout<'_> {
@@ -26,6 +27,7 @@ impl ComposeHost for Checkout<'_> {
 
     fn files(&self, path: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
         let mut files = self.0.files(path)?;
+        files.iter_mut().for_each(|files| files.retain(|file| file.path.is_empty() || file.content != b"ignored"));
         files.iter_mut().flatten().filter(|file| file.content == b"private").for_each(|file| file.mode = 0o600);
         Ok(files)
     }
@@ -34,6 +36,16 @@ impl ComposeHost for Checkout<'_> {
         let owner = self.text(Path::new("/shop/owner")).unwrap().filter(|_| path.ends_with("key"));
         let owners = owner.iter().map(|uid| (String::new(), (uid.parse().unwrap(), 0))).collect();
         CopyLayout { owners, ..CopyLayout::default() }
+    }
+
+    fn left_out(&self, directory: &Path) -> Vec<String> {
+        let ignored = self.0.files(directory).unwrap().into_iter().flatten().filter(|file| file.content == b"ignored");
+        ignored.map(|file| file.path).filter(|path| !path.is_empty()).collect()
+    }
+
+    fn withheld(&self, path: &Path, _: [&Path; 2], _: bool) -> Option<WithheldMount> {
+        let reason = if self.0.files(path).unwrap().is_some() { WithheldMount::Outside } else { WithheldMount::Empty };
+        self.is_file(Path::new("/shop/outside")).then_some(reason)
     }
 
     fn is_chosen_owner(&self, uid: u32) -> bool {
@@ -265,4 +277,57 @@ fn a_running_service_gets_plain_copies_with_its_next_pod() {
     let changed = template(&changed);
     assert_eq!(changed["metadata"]["annotations"]["copies.compose.copepod.io/mount-0"], r#"{"uid":70}"#);
     assert_eq!(changed["spec"]["volumes"][0]["projected"]["sources"][0]["secret"]["items"][0]["mode"], 0o600);
+}
+
+#[test]
+fn a_new_mount_outside_the_project_must_have_no_files() {
+    for volumes in ["./a:/a", "./a:/a:ro"] {
+        let errors = try_apply(&[], &format!("volumes: [{volumes}]"), "outside= a/b=new").err().unwrap();
+        assert!(errors[0].to_string().contains("./a is outside the project"), "{errors:?}");
+
+        let empty = apply(&[], volumes, "outside=");
+        assert!(empty.warnings.is_empty() && empty.steps.seeds.iter().all(|seed| seed.is_withheld), "{volumes}");
+    }
+}
+
+#[test]
+fn a_running_mount_outside_the_project_keeps_its_content() {
+    let joined = format!("key={}", "x".repeat(OBJECT_BYTES_MAX + 1));
+    for (volumes, files) in [
+        ("./a:/a", "a/b=tracked"),
+        ("./a:/a:ro", "a/b=new a/c/d=private"),
+        ("./a:/a:ro", "a/b=large"),
+        ("./key:/key:ro", "key=private owner=1000"),
+        ("./key:/key:ro", joined.as_str()),
+    ] {
+        let live = objects(&apply(&[], volumes, files));
+        for (local, n_warnings) in [("outside=", 0), ("outside= a/b=other key=other", 1)] {
+            let kept = apply(&live, volumes, local);
+            assert!(objects(&kept) == live && kept.steps.seeds.is_empty(), "{volumes} with {local}");
+            assert_eq!(kept.warnings.len(), n_warnings, "{volumes} with {local}");
+        }
+    }
+}
+
+#[test]
+fn a_running_copy_keeps_an_ignored_file_only_with_a_mount_of_its_own() {
+    let live = objects(&apply(&[], "./a:/a:ro", "a/b=tracked a/c=new"));
+    let files = "a/b=tracked a/c=ignored a/d=tracked";
+
+    let steps = apply(&live, "./a:/a:ro", files).steps;
+    assert_eq!(Vec::from_iter(steps.left_out), ["a/c"]);
+    assert_eq!(Vec::from_iter(steps.removed_files.iter().map(|it| (&*it.summary, it.is_ignored))), [("c", true)]);
+
+    let steps = apply(&live, "./a:/a:ro, ./a/c:/a/c:ro", files).steps;
+    assert!(steps.left_out.is_empty() && steps.removed_files.is_empty());
+}
+
+#[test]
+fn each_copied_file_is_compared_with_the_running_one() {
+    let keys = "volumes: [./a:/a:ro], secrets: [key]";
+    let live = objects(&try_apply(&[], keys, "a/b=one a/c=one key=one").unwrap());
+
+    let steps = try_apply(&live, keys, "a/b=one a/c=two a/d=two key=two").unwrap().steps;
+    let found = Vec::from_iter(steps.copied_files.values().map(|file| (&*file.name, file.is_unchanged)));
+    assert_eq!(found, [("b", Some(true)), ("c", Some(false)), ("d", None), ("", Some(false))]);
 }

@@ -10,7 +10,9 @@ use std::{
 };
 
 use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
-use copepod_compose::{ComposeHost, EnvFileUse, ProjectFile, env_file_entries, env_file_key, read_env_file};
+use copepod_compose::{
+    ComposeHost, EnvFileUse, ProjectFile, WithheldMount, env_file_entries, env_file_key, read_env_file,
+};
 
 use super::{
     recording::{ProjectRecording, RecordedFile},
@@ -352,6 +354,18 @@ impl ComposeHost for ProjectHost<'_> {
             recording.layouts.insert(key, layout.clone());
         }
         layout
+    }
+
+    fn left_out(&self, directory: &Path) -> Vec<String> {
+        self.machine.left_out(directory)
+    }
+
+    fn withheld(&self, path: &Path, directories: [&Path; 2], is_from_home: bool) -> Option<WithheldMount> {
+        let withheld = self.machine.withheld(path, directories, is_from_home)?;
+        let mut recording = self.recording.borrow_mut();
+        let key = recording.key(path);
+        recording.withheld.insert(key);
+        Some(withheld)
     }
 
     fn allows_missing_files(&self) -> bool {

@@ -8,7 +8,7 @@ use std::{
 
 use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
 use copepod_compose::{
-    ComposeHost, ComposeProject, EnvFileUse, ProjectFile, env_file_entries, env_file_key, with_slashes,
+    ComposeHost, ComposeProject, EnvFileUse, ProjectFile, WithheldMount, env_file_entries, env_file_key, with_slashes,
 };
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,18 @@ pub struct ProjectRecording {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tracked_files: BTreeMap<String, TrackedFiles>,
     pub trees: BTreeMap<String, Result<Vec<RecordedFile>, String>>,
+    /// The sources of the bind mounts that upload nothing.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub withheld: BTreeSet<String>,
+    /// Who has deployed the present content of each untracked file, and of each variable from such a file.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_senders: SenderMarks,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub variable_senders: SenderMarks,
 }
+
+/// By a name that is the same in every checkout: values of `ContentSender::mark`.
+pub type SenderMarks = BTreeMap<String, BTreeSet<u32>>;
 
 /// The files of a command, by the names that they have in every checkout: their [`env_file_key`], or [`STREAM`].
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -130,6 +141,8 @@ impl ProjectRecording {
             has_recalled_env_files: self.has_recalled_env_files,
             inputs: self.inputs.clone(),
             warnings: self.warnings.clone(),
+            file_senders: self.file_senders.clone(),
+            variable_senders: self.variable_senders.clone(),
             ..ProjectRecording::default()
         }
     }
@@ -185,6 +198,10 @@ impl ComposeHost for ProjectRecording {
 
     fn is_too_large(&self, path: &Path) -> bool {
         self.too_large.contains(&self.key(path))
+    }
+
+    fn withheld(&self, path: &Path, _: [&Path; 2], _: bool) -> Option<WithheldMount> {
+        self.withheld.contains(&self.key(path)).then_some(WithheldMount::Empty)
     }
 
     fn layout(&self, path: &Path) -> CopyLayout {

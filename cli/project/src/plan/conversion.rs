@@ -198,6 +198,8 @@ impl ComposeConverter {
             all.steps.orphans.extend(steps.orphans);
             all.steps.conflicts.extend(steps.conflicts);
             all.steps.removed_files.extend(steps.removed_files);
+            all.steps.left_out.extend(steps.left_out);
+            all.steps.copied_files.extend(steps.copied_files);
         }
         if mistakes.is_empty() { Ok(all) } else { Err(Undecided::Refused(mistakes)) }
     }

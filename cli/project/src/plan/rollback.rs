@@ -242,7 +242,9 @@ impl ReleaseReplay {
 
         let older = ReleaseSource { recording: older, stored: &restored.released_variables, services: &before };
         let newer = ReleaseSource { recording: newer, stored: &current.released_variables, services: &running };
-        let (source, ambiguous) = VariableMerge { older, newer, selectors: &selectors }.run();
+        let variable_senders = newer.recording.variable_senders.clone();
+        let (mut source, ambiguous) = VariableMerge { older, newer, selectors: &selectors }.run();
+        source.variable_senders = variable_senders;
 
         // The result counts as released, because the variables that only newer code uses are not lost by mistake.
         let mut kept = restored.clone();

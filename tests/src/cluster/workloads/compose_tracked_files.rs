@@ -31,7 +31,7 @@ impl Shop {
         let shop = Shop { directory: cluster.directory().join("shop"), cluster };
         fs::create_dir_all(shop.directory.join("site")).expect("created");
         fs::write(shop.directory.join("compose.yaml"), PROJECT.replace("$IMAGE", BUSYBOX)).expect("written");
-        shop.edit("git init -q; echo '*.built' >../.gitignore; mv .git ..");
+        shop.edit("git init -q; printf '*.key\\ndist/\\n' >../.gitignore; mv .git ..");
         shop
     }
 
@@ -104,26 +104,36 @@ fn a_release_changes_tracked_files_and_a_rollback_reverts_them() {
 
 #[test]
 #[ignore = "needs root, cluster, git"]
-fn ignored_files_are_sent_until_the_service_writes() {
-    let shop = Shop::new();
-    shop.edit("echo v1 | tee index a.built");
-    shop.apply();
+fn ignored_files_are_sent_only_if_they_are_mounted_and_until_the_service_writes() {
+    let mut shop = Shop::new();
+    let project = PROJECT.replace(r#""./site:/site""#, r#""./site:/site", "./site/dist:/site/dist""#);
+    fs::write(shop.directory.join("compose.yaml"), project.replace("$IMAGE", BUSYBOX)).expect("written");
+    shop.edit("mkdir dist; echo v1 | tee index dist/a own.key");
+    assert!(shop.apply().contains("are not uploaded: site/own.key\n"));
 
-    shop.edit("rm a.built; echo v2 | tee index b.built");
-    shop.apply();
-    shop.edit("echo v3 >b.built");
+    shop.edit("rm dist/a; echo v2 | tee index dist/b");
     assert!(!shop.deploy(&["plan"]).1.contains("nothing would change"));
     shop.apply();
-    assert_eq!(shop.files(), "a.built:v1 b.built:v3 index:v2");
+
+    // A teammate who shares the administrator's kubeconfig has another build.
+    shop.edit("cp -a .. ../../clone");
+    shop.directory.set_file_name("clone");
+    shop.edit("echo v3 >dist/b");
+    let (has_succeeded, printed) = shop.deploy(&["apply", "--wait"]);
+    let id = printed.split_whitespace().find(|word| word.starts_with("replaces-content:"));
+    let id = id.filter(|_| !has_succeeded).expect(&printed);
+    assert_eq!(shop.files(), "dist/a:v1 dist/b:v2 index:v2");
+    assert!(shop.deploy(&["apply", "--wait", "--accept", id]).0);
+    assert_eq!(shop.files(), "dist/a:v1 dist/b:v3 index:v2");
 
     shop.run("db", "echo order >/db/orders");
-    shop.edit("echo v4 | tee b.built c.built");
+    shop.edit("echo v4 | tee dist/b dist/c");
     let printed = shop.apply();
     assert!(
-        printed.contains(": b.built, c.built (Git does not track them") && printed.contains("copepod cp "),
+        printed.contains(": dist/b, dist/c (Git does not track them") && printed.contains("copepod cp "),
         "{printed}"
     );
-    assert_eq!(shop.files(), "a.built:v1 b.built:v3 db/orders:order index:v2");
+    assert_eq!(shop.files(), "db/orders:order dist/a:v1 dist/b:v3 index:v2");
     assert!(shop.deploy(&["plan"]).1.contains("nothing would change"));
 }
 

@@ -1,12 +1,14 @@
 //! Decides what happens to each local file of a volume that containers write to.
 //!
 //! Three versions are compared: the local one, the one that was last sent, and the one in the volume. A file is
-//! replaced only if the volume still has the version that was sent, and the local version descends from it. A file that
-//! Git ignores is sent only while no container has written to the volume.
+//! replaced only if the volume still has the version that was sent. If somebody else has sent that, and the local version
+//! does not descend from it, this is a hazard. The files of a mount that Git ignores are sent only while no container has
+//! written to the volume.
 
 use std::collections::BTreeSet;
 
 use copepod_api::compose::file_transfer::{FileReply, SentDigest};
+use copepod_project::senders::ContentSender;
 
 use super::{
     local::LocalEntry,
@@ -28,7 +30,6 @@ pub enum FileVerdict {
 pub enum FileConflict {
     Changed,
     Deleted,
-    OtherSender,
     Database,
     BesideChangedData,
     MaybeDeleted,
@@ -40,9 +41,6 @@ impl FileConflict {
         match self {
             FileConflict::Changed => "changed in the container; `copepod cp` copies either version over the other",
             FileConflict::Deleted => "deleted in the container; `copepod cp` restores a file",
-            FileConflict::OtherSender => {
-                "the cluster's version came from another checkout; fetch it with `copepod cp` and apply, then edit it"
-            }
             FileConflict::Database => "the files of a database are copied only into a new PVC",
             FileConflict::BesideChangedData => "binary files that may belong to one that changed in the container",
             FileConflict::MaybeDeleted => {
@@ -55,7 +53,7 @@ impl FileConflict {
 
 pub struct FileHistory<'a> {
     pub record: &'a SentRecord,
-    pub sender: u32,
+    pub sender: &'a ContentSender,
     /// Whether this directory has been compared with the volume before.
     pub was_applied: bool,
 }
@@ -71,7 +69,15 @@ impl FileHistory<'_> {
         }
 
         // Otherwise a teammate has sent a newer version of a file that was not edited here.
-        entry.is_tracked || sent.sender == self.sender || entry.facts.shared != Some(entry.facts.digest)
+        entry.is_tracked || sent.sender == self.sender.checkout || entry.facts.shared != Some(entry.facts.digest)
+    }
+
+    /// Returns whether an untracked file differs from somebody else's version, which this directory has never had.
+    pub fn replaces_other_version(&self, entry: &LocalEntry) -> bool {
+        self.sent(entry).is_some_and(|sent| {
+            let is_known = sent.digest == entry.facts.digest || entry.facts.shared == Some(sent.digest);
+            !entry.is_tracked && !is_known && !self.sender.is_own(sent.sender)
+        })
     }
 
     /// Returns whether the file may have been sent before the volume had a record.
@@ -108,7 +114,7 @@ impl FileHistory<'_> {
             return if is_same { FileVerdict::Same } else { FileVerdict::Conflict(FileConflict::Ignored) };
         }
 
-        let sent = self.record.get(entry.key).filter(|sent| !sent.is_withheld && *sent != SentEntry::default());
+        let sent = self.sent(entry);
         let (digest, current_mode) = match found {
             FileReply::Found { digest, mode } => (*digest, *mode),
             FileReply::Absent if sent.is_some() => return FileVerdict::Conflict(FileConflict::Deleted),
@@ -121,26 +127,20 @@ impl FileHistory<'_> {
         if digest == entry.facts.digest && !takes_mode {
             return FileVerdict::Same;
         }
-        let Some(sent) = sent.filter(|sent| sent.digest == digest) else {
+        if sent.is_none_or(|sent| sent.digest != digest) {
             return FileVerdict::Conflict(FileConflict::Changed);
-        };
-
-        // Any checkout can build assets, but an ignored file among tracked ones, such as `.env`, is one person's own.
-        if entry.is_tracked
-            || entry.is_in_ignored_directory
-            || sent.sender == self.sender
-            || entry.facts.shared == Some(digest)
-        {
-            FileVerdict::Send { replaces: Some(digest), mode: if takes_mode { entry.mode } else { current_mode } }
-        } else {
-            FileVerdict::Conflict(FileConflict::OtherSender)
         }
+        FileVerdict::Send { replaces: Some(digest), mode: if takes_mode { entry.mode } else { current_mode } }
+    }
+
+    fn sent(&self, entry: &LocalEntry) -> Option<SentEntry> {
+        self.record.get(entry.key).filter(|sent| !sent.is_withheld && *sent != SentEntry::default())
     }
 
     /// Compares modes. Checkouts have different umasks, and Git records only whether a file is executable.
     fn has_new_mode(&self, entry: &LocalEntry, sent: SentEntry) -> bool {
         let difference = entry.mode ^ sent.mode;
-        if sent.sender == self.sender { difference != 0 } else { entry.is_tracked && difference & 0o100 != 0 }
+        if self.sender.is_own(sent.sender) { difference != 0 } else { entry.is_tracked && difference & 0o100 != 0 }
     }
 }
 
@@ -180,7 +180,6 @@ mod tests {
             entry.facts.shared = words.contains(&"had-v1").then(|| digest("v1"));
             entry.is_tracked = words.contains(&"tracked");
             entry.is_ignored = words.contains(&"ignored");
-            entry.is_in_ignored_directory = words.contains(&"built");
             if words.contains(&"written") {
                 record.set_written();
             }
@@ -198,10 +197,11 @@ mod tests {
             entries.push(entry);
         }
 
-        let history = FileHistory { record: &record, sender: 0, was_applied: false };
+        let history = FileHistory { record: &record, sender: &ContentSender::default(), was_applied: false };
         let outcomes = entries.iter().zip(history.verdicts(&entries, &found)).map(|(entry, verdict)| match verdict {
             _ if !history.has_changed(entry) => "Unchanged".to_owned(),
             FileVerdict::Same => "Same".to_owned(),
+            FileVerdict::Send { .. } if history.replaces_other_version(entry) => "Hazard".to_owned(),
             FileVerdict::Send { .. } => "Send".to_owned(),
             FileVerdict::Conflict(conflict) => format!("{conflict:?}"),
         });
@@ -219,13 +219,14 @@ mod tests {
             ("a v2 v1 -", "Deleted"),
             ("a v2 v1 v3 tracked", "Changed"),
             ("a v1 - v3", "Changed"),
-            ("a v2 v1 v1 teammate", "OtherSender"),
+            ("a v2 v1 v1 teammate", "Hazard"),
             ("a v2 v1 v1 teammate tracked", "Send"),
             ("a v2 v1 v1 teammate had-v1", "Send"),
             ("a v1 v2 v2 teammate had-v1", "Unchanged"),
-            ("a v3 v2 v2 teammate had-v1", "OtherSender"),
-            ("a v2 v1 v1 teammate ignored", "OtherSender"),
-            ("a v2 v1 v1 teammate ignored built", "Send"),
+            ("a v3 v2 v2 teammate had-v1", "Hazard"),
+            ("a v2 v1 v1 teammate ignored", "Hazard"),
+            ("a v2 v1 v3 teammate", "Changed"),
+            ("a v2 v1 v1 teammate ignored written", "Ignored"),
             ("a v2 v1 v1 ignored written", "Ignored"),
             ("a v1 - - ignored written", "Ignored"),
             ("a v2 v1 v2 ignored written", "Same"),

@@ -16,6 +16,7 @@ use copepod_api::compose::{
     tracked_files::TrackedFiles,
 };
 use copepod_compose::{ComposeSeed, SeedKind, is_placeholder, with_slashes};
+use copepod_project::senders::{ContentSender, Deployer};
 use serde::{Deserialize, Serialize};
 
 use super::record::{SentRecord, path_key};
@@ -25,7 +26,7 @@ use crate::{
     os::{
         self,
         checkout::{self, Checkout},
-        limited_input, paths,
+        git_command, limited_input, paths,
     },
 };
 
@@ -65,8 +66,6 @@ pub struct LocalEntry {
     pub is_tracked: bool,
     /// Git ignores it, or all that is in it.
     pub is_ignored: bool,
-    /// It is in a directory that Git ignores completely, as it does with the output of a build.
-    pub is_in_ignored_directory: bool,
     pub is_database: bool,
     /// The entry, or one below it, was touched since the last apply from this directory.
     pub is_touched: bool,
@@ -100,7 +99,6 @@ impl LocalEntry {
             facts: IndexedFile { digest: SentDigest::of(SentKind::Directory, b""), ..IndexedFile::default() },
             is_tracked: false,
             is_ignored: false,
-            is_in_ignored_directory: false,
             is_database: false,
             is_touched: false,
         }
@@ -116,28 +114,32 @@ pub struct LocalTree {
     pub unreadable: Vec<String>,
     /// The same for paths that Git ignores, such as the data of a local container.
     pub unreadable_ignored: Vec<String>,
-    pub sender: u32,
+    /// The paths that are not uploaded, because they are `.git` or Git ignores them.
+    pub left_out: BTreeSet<PathBuf>,
+    pub sender: ContentSender,
     index: Option<BTreeMap<u64, IndexedFile>>,
     index_path: Option<PathBuf>,
-    includes_git: bool,
     /// The untracked files that Git does not ignore, if ignored ones are treated differently.
     unignored: Option<BTreeSet<PathBuf>>,
 }
 
 impl LocalTree {
     /// `destination` identifies the cluster and the PVC.
-    pub fn read(seed: &ComposeSeed, destination: &str) -> CliResult<LocalTree> {
+    pub fn read(seed: &ComposeSeed, destination: &str, deployer: &Deployer) -> CliResult<LocalTree> {
         let top = os::canonical(&seed.directory).unwrap_or_else(|_| seed.directory.clone());
         let name = format!("{:016x}.json", path_key(format!("{destination} {}", seed.directory.display()).as_bytes()));
         let index_path =
             paths::state_directory(os::home_directory()).map(|it| it.join("copepod/sent-files-v1").join(name));
         let mut tree = LocalTree {
-            sender: path_key(format!("{} {}", os::host_name()?, top.display()).as_bytes()) as u32,
+            sender: deployer.in_directory(&top),
             index: index_path.as_ref().and_then(|path| serde_json::from_slice(&fs::read(path).ok()?).ok()),
             index_path,
-            includes_git: seed.is_new && seed.kind != SeedKind::Mirror,
             ..LocalTree::default()
         };
+        if seed.is_withheld {
+            tree.root = Some(LocalEntry::directory(&top, b""));
+            return Ok(tree);
+        }
 
         // The PVC decides whether the mount is a file or a directory.
         if top.exists() && top.is_dir() == seed.file_name.is_some() {
@@ -146,6 +148,8 @@ impl LocalTree {
         }
         let checkout = Checkout::default();
         let is_in_git = checkout.contains(&top).context(top.display())?;
+        let named = Vec::from_iter(seed.sub_paths.iter().map(|path| top.join(path)));
+        tree.left_out = checkout.left_out(&top, &named).context(top.display())?;
         // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
         if !seed.is_new && seed.kind == SeedKind::Writable && is_in_git {
             tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
@@ -237,7 +241,7 @@ impl LocalTree {
             let listed = fs::read_dir(source).and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
             names = self.readable(checkout, source, listed);
         }
-        names.retain(|name: &std::ffi::OsString| self.includes_git || name != ".git");
+        names.retain(|name: &std::ffi::OsString| !self.left_out.contains(&source.join(name)));
         names.sort();
 
         let in_database = in_database || names.iter().any(|name| DATABASE_MARKERS.iter().any(|marker| name == marker));
@@ -257,9 +261,6 @@ impl LocalTree {
         self.entries[position].is_touched = self.entries[position..].iter().any(|entry| entry.is_touched);
         self.entries[position].is_tracked = self.entries[position..].iter().any(|entry| entry.is_tracked);
         self.entries[position].is_ignored = self.entries[position..].iter().all(|entry| entry.is_ignored);
-        if self.entries[position].is_ignored {
-            self.entries[position + 1..].iter_mut().for_each(|entry| entry.is_in_ignored_directory = true);
-        }
         Ok(())
     }
 
@@ -270,7 +271,7 @@ impl LocalTree {
                 // Git cannot list an unreadable directory either, so only its rules say what it ignores there.
                 let is_ignored = self.is_unlisted(source)
                     && if source.is_dir() {
-                        git::ignores_content(source)
+                        git_command::ignores_content(source)
                     } else {
                         checkout.has_entry(source).is_ok_and(|is_tracked| !is_tracked)
                     };

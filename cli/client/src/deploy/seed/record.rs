@@ -45,7 +45,7 @@ pub enum RecordKind {
 pub struct SentEntry {
     pub digest: SentDigest,
     pub mode: u32,
-    /// A hash of the host name and the directory that it came from.
+    /// The `ContentSender::mark` of whoever has sent it.
     pub sender: u32,
     /// The file was not sent, because a container may have deleted it before there was a record.
     pub is_withheld: bool,

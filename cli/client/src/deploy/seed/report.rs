@@ -115,6 +115,7 @@ impl SeedTransfer<'_> {
             }
         }
         self.print_ignored();
+        self.print_no_longer_sent();
 
         if self.seed.is_new
             && let Some(warning) = hazards::other_host_name(&self.tree.entries, self.seed.host_name.as_deref())
@@ -132,6 +133,23 @@ impl SeedTransfer<'_> {
                 "warning: the running pods are from before {shown} was part of releases, so they are not restarted"
             );
         }
+    }
+
+    fn print_no_longer_sent(&self) {
+        let is_removed = self.is_exact() && self.has_files();
+        if is_removed || self.no_longer_sent.is_empty() {
+            return;
+        }
+
+        let target = &self.seed.copy_target;
+        let paths = abridged(self.no_longer_sent.iter().map(|path| plain(path)), LISTED_MAX);
+        let (service, directory) = target.split_once(':').unwrap_or_default();
+        let advice = format!(
+            "; unless the service needs one, remove it with `copepod exec {service} -n {} -- rm -r {directory}/NAME`",
+            self.namespace
+        );
+        let advice = if self.is_exact() { "" } else { &advice };
+        eprintln!("warning: {target} keeps what an earlier apply has uploaded, and is now left out: {paths}{advice}");
     }
 
     fn print_ignored(&self) {
@@ -161,7 +179,7 @@ impl SeedTransfer<'_> {
         );
     }
 
-    fn listed<'p>(&self, paths: impl IntoIterator<Item = &'p Path>) -> String {
+    pub fn listed<'p>(&self, paths: impl IntoIterator<Item = &'p Path>) -> String {
         abridged(paths.into_iter().map(|path| plain(&self.name(path))), LISTED_MAX)
     }
 

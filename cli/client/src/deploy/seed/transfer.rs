@@ -12,7 +12,8 @@ use copepod_api::{
     },
     hazards::{Hazard, HazardKind},
 };
-use copepod_compose::{ComposeSeed, SeedKind};
+use copepod_compose::{ComposeSeed, SeedKind, with_slashes};
+use copepod_project::{plan::KEEP_IGNORED_FILES, senders::Deployer};
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
@@ -27,9 +28,8 @@ use super::{
 };
 use crate::{
     connection::{Api, Client},
-    deploy::git,
     error::{CliError, CliResult, ErrorContext},
-    os,
+    os::{self, git_command},
     output::{abridged, plain, with_progress},
 };
 
@@ -48,17 +48,25 @@ pub struct SeedTransfer<'a> {
     /// How many entries of a mirror no longer exist locally.
     pub n_removed: usize,
     pub conflicts: BTreeMap<FileConflict, Vec<PathBuf>>,
+    /// The paths in the volume that an earlier apply has sent, and that are now left out.
+    pub no_longer_sent: Vec<String>,
 }
 
 impl<'a> SeedTransfer<'a> {
     /// Compares the local files with the record, and changes nothing. Fails if changes would be left out, and returns
     /// `None` if there are no local files and the user may not read the record.
-    pub async fn prepare(client: &'a Client, namespace: &str, seed: &'a ComposeSeed) -> CliResult<Option<Self>> {
+    pub async fn prepare(
+        client: &'a Client,
+        namespace: &str,
+        seed: &'a ComposeSeed,
+        deployer: &Deployer,
+    ) -> CliResult<Option<Self>> {
         let secrets = client.api::<Secret>(namespace);
         let shown = seed.directory.display();
         let destination = format!("{} {namespace} {}", client.cluster().await.name_or_address(), seed.claim);
-        let owned = seed.clone();
-        let reading = copepod_base::task::blocking("local files", move || LocalTree::read(&owned, &destination));
+        let (owned, deployer) = (seed.clone(), deployer.clone());
+        let reading =
+            copepod_base::task::blocking("local files", move || LocalTree::read(&owned, &destination, &deployer));
         let tree = with_progress(|| format!("reading {shown}"), reading).await.context(&shown)??;
 
         let mut record = SentRecord::default();
@@ -87,6 +95,7 @@ impl<'a> SeedTransfer<'a> {
             changed: Vec::new(),
             n_removed: 0,
             conflicts: BTreeMap::new(),
+            no_longer_sent: Vec::new(),
         };
         let released = transfer.compare_tracked().await?;
         transfer.check_readable()?;
@@ -101,6 +110,7 @@ impl<'a> SeedTransfer<'a> {
         }
 
         transfer.compare(&released);
+        transfer.find_no_longer_sent();
         Ok(Some(transfer))
     }
 
@@ -154,6 +164,33 @@ impl<'a> SeedTransfer<'a> {
         let effect = format!("overwrite what a container has changed: {what}");
         let fix = "revert your change, or first save the container's version with `copepod cp`";
         Ok(Some(Hazard::new(HazardKind::LosesWrites, self.subject(), effect).with_fix(fix)))
+    }
+
+    /// Returns the hazards of making a large read-only copy equal to the local files.
+    pub fn mirror_hazards(&self) -> Vec<Hazard> {
+        if self.seed.kind != SeedKind::Mirror {
+            return Vec::new();
+        }
+
+        let mut hazards = Vec::from_iter(self.replacement(self.changed.iter()));
+        if self.has_files() && !self.no_longer_sent.is_empty() {
+            let paths = abridged(self.no_longer_sent.iter().map(|path| plain(path)), LISTED_MAX);
+            let effect = format!("remove from {} the files that Git ignores: {paths}", self.seed.copy_target);
+            hazards.push(Hazard::new(HazardKind::LosesWrites, self.subject(), effect).with_fix(KEEP_IGNORED_FILES));
+        }
+        hazards
+    }
+
+    /// Returns what `check_replacements` finds if no container has changed the files.
+    pub fn possible_replacement(&self) -> Option<Hazard> {
+        self.replacement(self.changed.iter().filter(|entry| !self.is_exact() && !self.withholds(entry)))
+    }
+
+    /// Returns a hazard if untracked files would replace the versions that somebody else has sent.
+    pub async fn check_replacements(&mut self, pod: &ReceiverPod<'_>) -> CliResult<Option<Hazard>> {
+        let verdicts = self.verdicts(pod).await?;
+        let sent = self.changed.iter().zip(verdicts).filter(|(_, verdict)| matches!(verdict, FileVerdict::Send { .. }));
+        Ok(self.replacement(sent.map(|(entry, _)| entry)))
     }
 
     /// Returns the versions of tracked files that the release may replace, unless the stored ones stay as they are.
@@ -215,7 +252,39 @@ impl<'a> SeedTransfer<'a> {
     }
 
     fn history(&self) -> FileHistory<'_> {
-        FileHistory { record: &self.record, sender: self.tree.sender, was_applied: self.tree.was_applied() }
+        FileHistory { record: &self.record, sender: &self.tree.sender, was_applied: self.tree.was_applied() }
+    }
+
+    fn replacement<'e>(&self, sent: impl Iterator<Item = &'e LocalEntry>) -> Option<Hazard> {
+        let history = self.history();
+        let replacing = sent.filter(|entry| history.replaces_other_version(entry));
+        let paths = Vec::from_iter(replacing.map(|entry| entry.source.as_path()));
+        if paths.is_empty() {
+            return None;
+        }
+
+        let what = format!("files for {} ({})", self.seed.copy_target, self.listed(paths));
+        Some(self.tree.sender.hazard(self.subject(), &what))
+    }
+
+    /// Finds the paths that were sent before they were left out. A writable volume keeps them, so its record notes that
+    /// they have been reported.
+    fn find_no_longer_sent(&mut self) {
+        let Some(root) = &self.tree.root else { return };
+        for path in self.tree.left_out.iter().filter_map(|path| path.strip_prefix(&root.source).ok()) {
+            let path = with_slashes(path);
+            let reported = path_key(format!("\0{path}").as_bytes());
+            let was_sent = self.record.get(path_key(path.as_bytes())).is_some_and(|sent| sent != SentEntry::default());
+            let is_mounted_over = self.seed.mount_points.contains(&path);
+            if !was_sent || is_mounted_over || self.record.get(reported).is_some() {
+                continue;
+            }
+
+            if self.seed.kind == SeedKind::Writable {
+                self.record.set(reported, SentEntry::default());
+            }
+            self.no_longer_sent.push(path);
+        }
     }
 
     fn check_readable(&self) -> CliResult {
@@ -249,7 +318,7 @@ impl<'a> SeedTransfer<'a> {
 
         let removed: Vec<&str> = self.tracked.removed().collect();
         if !removed.is_empty() && self.seed.file_name.is_none() {
-            self.tracked.keep(git::ignored(&self.seed.directory, &removed).unwrap_or_default());
+            self.tracked.keep(git_command::ignored(&self.seed.directory, &removed).unwrap_or_default());
         }
 
         let paths = seed.files.0.iter().flat_map(|file| tracked::parents(&file.path).chain([&*file.path]));
@@ -258,7 +327,7 @@ impl<'a> SeedTransfer<'a> {
 
     fn record_tracked(&mut self) {
         for change in &self.tracked.changes {
-            let sent = change.entry.as_ref().map(|entry| recorded(entry, self.tree.sender));
+            let sent = change.entry.as_ref().map(|entry| recorded(entry, self.tree.sender.mark));
             self.record.set(path_key(change.path.as_bytes()), sent.unwrap_or_default());
         }
     }
@@ -296,6 +365,13 @@ impl<'a> SeedTransfer<'a> {
     }
 
     async fn replace(&mut self, pod: &ReceiverPod<'_>, claim: &Value) -> CliResult {
+        // A file that stays as it is keeps its sender.
+        let next = self.tree.entries.iter().map(|entry| {
+            let unchanged = self.record.get(entry.key).filter(|sent| sent.digest == entry.facts.digest);
+            (entry.key, recorded(entry, unchanged.map_or(self.tree.sender.mark, |sent| sent.sender)))
+        });
+        let next: Vec<(u64, SentEntry)> = next.collect();
+
         // After an interruption, the next apply must not rely on the record.
         self.record.clear();
         if self.record.is_stored() {
@@ -305,8 +381,8 @@ impl<'a> SeedTransfer<'a> {
         self.write_exactly(pod).await?;
 
         if self.tree.entries.len() <= RECORD_ENTRIES_MAX {
-            for entry in &self.tree.entries {
-                self.record.set(entry.key, recorded(entry, self.tree.sender));
+            for (key, sent) in next {
+                self.record.set(key, sent);
             }
         } else {
             self.record.kind = RecordKind::Adopted;
@@ -350,7 +426,8 @@ impl<'a> SeedTransfer<'a> {
         Ok(())
     }
 
-    async fn merge(&mut self, pod: &ReceiverPod<'_>) -> CliResult {
+    /// Decides about each changed entry.
+    async fn verdicts(&mut self, pod: &ReceiverPod<'_>) -> CliResult<Vec<FileVerdict>> {
         if !self.record.was_written()
             && (self.changed.iter().any(|entry| entry.is_ignored) || self.unreadable_to_send().is_some())
             && written::was_written(pod, self.seed, &self.record, &self.tracked.known).await?
@@ -362,13 +439,17 @@ impl<'a> SeedTransfer<'a> {
         }
 
         let found = self.inspect(pod, self.changed.iter().map(|entry| &entry.path[..])).await?;
-        let verdicts = self.history().verdicts(&self.changed, &found);
+        Ok(self.history().verdicts(&self.changed, &found))
+    }
+
+    async fn merge(&mut self, pod: &ReceiverPod<'_>) -> CliResult {
+        let verdicts = self.verdicts(pod).await?;
 
         let mut writes = Vec::new();
         let mut pending = Vec::new();
         for (entry, verdict) in std::mem::take(&mut self.changed).into_iter().zip(verdicts) {
             match verdict {
-                FileVerdict::Same => self.record.set(entry.key, recorded(&entry, self.tree.sender)),
+                FileVerdict::Same => self.record.set(entry.key, recorded(&entry, self.tree.sender.mark)),
                 FileVerdict::Conflict(conflict) => self.note_conflict(&entry, conflict),
                 FileVerdict::Send { replaces, mode } => {
                     writes.push(self.write(pod, &entry, replaces, mode));
@@ -383,7 +464,7 @@ impl<'a> SeedTransfer<'a> {
         let outcome = pod.exchange(&self.seed.claim, writes, &mut replies).await;
         for (entry, reply) in pending.into_iter().zip(replies) {
             if reply == FileReply::Done {
-                self.record.set(entry.key, recorded(&entry, self.tree.sender));
+                self.record.set(entry.key, recorded(&entry, self.tree.sender.mark));
                 self.changed.push(entry);
             } else {
                 self.note_conflict(&entry, FileConflict::Changed);
@@ -444,7 +525,7 @@ impl<'a> SeedTransfer<'a> {
     fn note_conflict(&mut self, entry: &LocalEntry, conflict: FileConflict) {
         if self.history().is_unknown(entry) {
             let is_withheld = conflict == FileConflict::MaybeDeleted;
-            self.record.set(entry.key, SentEntry { is_withheld, ..recorded(entry, self.tree.sender) });
+            self.record.set(entry.key, SentEntry { is_withheld, ..recorded(entry, self.tree.sender.mark) });
         }
         self.conflicts.entry(conflict).or_default().push(entry.source.clone());
     }

@@ -43,6 +43,7 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
 
     eprintln!("{service} is not applied in namespace {namespace}, so it runs from the Compose file");
     plan.notices.iter().for_each(|notice| eprintln!("{}", plain(notice)));
+    manifests::print_left_out(&plan.steps);
     let new_warnings = plan.warnings.iter().filter(|warning| !plan.repeated_warnings.contains(*warning));
     new_warnings.for_each(|warning| eprintln!("warning: {warning}"));
     if !plan.steps.conflicts.is_empty() {

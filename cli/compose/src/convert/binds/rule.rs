@@ -13,6 +13,7 @@ use copepod_api::{
 use serde_json::Value;
 
 use crate::{
+    WithheldMount,
     convert::{Project, claims, mounts},
     tree::YamlNode,
     with_slashes,
@@ -37,6 +38,8 @@ pub(in crate::convert) struct ProjectBind<'a> {
     pub has_only_replicas: bool,
     pub has_replicated_writer: bool,
     pub extension: Option<&'a YamlNode>,
+    /// If this is set, nothing may be read from the path.
+    pub withheld: Option<WithheldMount>,
 }
 
 /// Where the files of a bind mount are.
@@ -101,7 +104,7 @@ impl<'a> ProjectBind<'a> {
 
     /// Returns whether it is a single file. A checkout without the file learns that from the name of the PVC.
     pub(super) fn is_file(&self, project: &Project) -> bool {
-        project.host.is_file(&self.path)
+        self.withheld.is_none() && project.host.is_file(&self.path)
             || [":file", ":file:copy"]
                 .iter()
                 .any(|suffix| project.live("PersistentVolumeClaim", &self.name_with(project, suffix)).is_some())
@@ -109,7 +112,7 @@ impl<'a> ProjectBind<'a> {
 
     /// Returns whether this machine has anything at the path besides placeholders.
     pub(super) fn has_content(&self, project: &Project) -> bool {
-        claims::has_files(project, &self.path)
+        self.withheld.is_none() && claims::has_files(project, &self.path)
     }
 
     /// Returns its path relative to a directory that contains it.
@@ -143,7 +146,7 @@ impl<'a> ProjectBind<'a> {
         mounts::name_for_path(project, &format!("{}{suffix}", self.key))
     }
 
-    fn has_live_copy(&self, project: &Project<'a>) -> bool {
+    pub(super) fn has_live_copy(&self, project: &Project<'a>) -> bool {
         !self.live_copies(project).is_empty() || self.has_live_mirror(project)
     }
 
@@ -186,7 +189,10 @@ impl<'a> ProjectBind<'a> {
         for (path, key) in self.path.ancestors().zip(Path::new(&self.key).ancestors()).skip(1) {
             let outer = match project.binds.iter().find(|outer| outer.path == path) {
                 Some(outer) => outer.clone(),
-                None => ProjectBind { path: path.to_owned(), key: with_slashes(key), ..ProjectBind::default() },
+                None => {
+                    let withheld = self.withheld;
+                    ProjectBind { path: path.to_owned(), key: with_slashes(key), withheld, ..ProjectBind::default() }
+                }
             };
 
             let below = self.below(&outer);

@@ -38,7 +38,8 @@ pub(in crate::convert) fn add(project: &mut Project, at: &YamlNode, bind: &BindC
     let carried = project.tracked.values().flat_map(|other| &other.seed.files.0).flat_map(|file| &file.content);
     let room = TRACKED_BYTES_MAX.saturating_sub(carried.map(|content| content.0.len()).sum()).max(MOUNT_ROOM_MIN);
 
-    let mut local = project.host.tracked_files(bind.path, room).unwrap_or_else(|why| {
+    let found = if bind.is_withheld { Ok(None) } else { project.host.tracked_files(bind.path, room) };
+    let mut local = found.unwrap_or_else(|why| {
         project.warn(at, format!("changes of tracked files are uploaded without a release, because {why}"));
         None
     });

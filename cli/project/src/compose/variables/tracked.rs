@@ -76,7 +76,7 @@ impl ProjectRecording {
     }
 
     /// Returns the path of the env file that fills `${NAME}` if the shell does not, and its value.
-    fn file_value(&self, name: &str) -> Option<(String, String)> {
+    pub(crate) fn file_value(&self, name: &str) -> Option<(String, String)> {
         self.reference_files().into_iter().rev().find_map(|path| {
             let shell = |name: &str| self.environment.get(name).cloned();
             let (mut values, _) = read_env_file(&path, self.env_files.get(&path)?, &shell).ok()?;
