@@ -42,6 +42,8 @@ pub struct LabCluster {
 fn command_of(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env("COPEPOD_LAB", LAB).env_remove("KUBECONFIG").env("NO_COLOR", "1");
+    // In a CI job, all checkouts would count as one person's.
+    command.env_remove("CI");
     if arguments.first() == Some(&"up") {
         // Whoever runs the tests gets no context.
         command.env("KUBECONFIG", "/dev/null");

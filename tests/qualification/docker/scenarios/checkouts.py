@@ -17,7 +17,8 @@ RESTARTS = Intentional("yes", "no", "A change of tracked files restarts the serv
 COPY = Intentional("yes", "no", "is a read-only copy")
 REFUSED = Intentional("0", "1", "that is the hazard `loses-writes`")
 NOT_REPLACED = Intentional("two", "container", REFUSED.listed_as)
-NOT_SENT = Intentional("three", "two", "Files that Git ignores are no longer sent")
+LEFT_OUT = Intentional("yes", "no", "Files that Git ignores are not uploaded")
+NOT_SENT = Intentional("three", "two", "only until the service has written to the volume")
 
 
 def rendered_into_a_tracked_directory(project: Project) -> None:
@@ -121,22 +122,24 @@ def tracked_directory_of_replicas(project: Project) -> None:
 
 
 def ignored_files(project: Project) -> None:
-    project.write(".gitignore", "/site/*.js")
+    project.write(".gitignore", "/dist/\n*.key")
     project.write("site/index", "tracked")
-    project.write("site/built.js", "one")
-    project.define(WRITABLE)
+    project.write("site/own.key", "private")
+    project.write("dist/built.js", "one")
+    project.define("services: {app: {image: BOX, volumes: ['./site:/site', './dist:/dist']}}")
     _commit_and_deploy(project)
-    project.sees("app", FILES, "built.js:one index:tracked")
+    project.sees("app", "cat /dist/built.js", "one")
+    project.sees("app", "can test -e /site/own.key", LEFT_OUT)
 
-    project.write("site/built.js", "two")
+    project.write("dist/built.js", "two")
     project.up()
-    project.sees("app", "cat /site/built.js", "two")
+    project.sees("app", "cat /dist/built.js", "two")
 
-    project.do("app", "echo own > /site/upload")
-    project.write("site/built.js", "three")
+    project.do("app", "echo own > /dist/upload")
+    project.write("dist/built.js", "three")
     project.up()
-    project.sees("app", "cat /site/built.js", NOT_SENT)
-    project.sees("app", "cat /site/upload", "own")
+    project.sees("app", "cat /dist/built.js", NOT_SENT)
+    project.sees("app", "cat /dist/upload", "own")
 
 
 def _commit_and_deploy(project: Project) -> None:

@@ -67,11 +67,12 @@ fn an_apply_sends_local_changes_and_keeps_those_of_the_container() {
     in_app(&cluster, "test -e /dev/shm/same-container");
 
     let teammate = cluster.directory().join("teammate");
-    for names in ["", FILES] {
-        write(&teammate, names, "other");
-        apply(&cluster, &teammate);
-        assert_eq!(in_app(&cluster, READ), EXPECTED);
-    }
+    write(&teammate, "", "other");
+    apply(&cluster, &teammate);
+    write(&teammate, FILES, "other");
+    let refusal = cluster.fails(&["apply", "-f", teammate.to_str().expect("a plain path"), "--wait"]);
+    assert!(refusal.contains("app:/data (edited)") && refusal.contains("--accept replaces-content:"), "{refusal}");
+    assert_eq!(in_app(&cluster, READ), EXPECTED);
 
     // A volume may have no record.
     for secret in cluster.items(&["secrets"]).iter().filter(|it| it["type"] == "compose.copepod.io/sent-files") {
