@@ -13,7 +13,7 @@ use crate::{
         expressions::{
             NftCompare::{Equal, NotEqual},
             NftRule, NftVerdict,
-            PacketField::{self, Destination, OriginalDestination, OriginalPort, Random, Source},
+            PacketField::{self, Destination, OriginalDestination, OriginalPort, Random, ReplyDestination, Source},
         },
         maps::{ALL_PORTS, ALL_PORTS_ENDPOINTS, NODE_KEY, SERVICE_KEY},
         overlay_guard,
@@ -271,7 +271,7 @@ fn sources(layout: &FamilyLayout) -> NftChain {
     hooked("sources", "filter", NetfilterHook::Prerouting, RAW, rules)
 }
 
-fn wireguard_chains(layout: &FamilyLayout) -> [NftChain; 2] {
+fn wireguard_chains(layout: &FamilyLayout) -> [NftChain; 3] {
     // Pods that are reached through WireGuard send only through it.
     let outside = NftRule::new(layout.family).iifname(NotEqual, WIREGUARD_NAME);
     let forged = |pods: &IpNet| outside.clone().within(Source, Equal, *pods).route_back(WIREGUARD_NAME).drop();
@@ -281,9 +281,14 @@ fn wireguard_chains(layout: &FamilyLayout) -> [NftChain; 2] {
         not_a_pod(NftRule::new(layout.family).oifname(Equal, WIREGUARD_NAME), Source, layout).ct_established();
     let expected = [stranded.clone().ct_snat(), stranded.clone().ct_reply()];
     let stranded = [expected.map(|rule| rule.verdict(&NftVerdict::Accept)).to_vec(), refused(&stranded)].concat();
+    // Such a connection through a published port is masqueraded to this machine's address, and would hang.
+    let forwarded = NftRule::new(layout.family).oifname(Equal, WIREGUARD_NAME).ct_snat();
+    let answers = forwarded.clone().ct_reply().verdict(&NftVerdict::Accept);
+    let forwarded = [vec![answers], refused(&not_a_pod(forwarded, ReplyDestination, layout))].concat();
     [
         hooked("wireguard_in", "filter", NetfilterHook::Prerouting, RAW - 1, layout.pods.iter().map(forged).collect()),
         hooked("wireguard_out", "filter", NetfilterHook::Output, FILTER, stranded),
+        hooked("wireguard_forward", "filter", NetfilterHook::Forward, FILTER, forwarded),
     ]
 }
 

@@ -33,6 +33,8 @@ pub enum PacketField {
     OriginalSource,
     OriginalDestination,
     OriginalPort,
+    /// The address to which answers are sent, which is the source address after NAT.
+    ReplyDestination,
     /// A random number below this one.
     Random(u32),
 }
@@ -44,7 +46,8 @@ impl PacketField {
             PacketField::Source
             | PacketField::Destination
             | PacketField::OriginalSource
-            | PacketField::OriginalDestination => {
+            | PacketField::OriginalDestination
+            | PacketField::ReplyDestination => {
                 if family == IpFamily::V4 {
                     TYPE_IPADDR
                 } else {
@@ -190,18 +193,19 @@ impl NftRule {
             PacketField::Random(below) => {
                 ("numgen", vec![(NFTA_NG_DREG, register), (NFTA_NG_MODULUS, below), (NFTA_NG_TYPE, NFT_NG_RANDOM)])
             }
-            PacketField::OriginalSource | PacketField::OriginalDestination | PacketField::OriginalPort => {
+            PacketField::OriginalSource | PacketField::OriginalDestination | PacketField::OriginalPort | PacketField::ReplyDestination => {
                 let key: u32 = match field {
                     PacketField::OriginalSource if is_ipv6 => NFT_CT_SRC_IP6,
-                    PacketField::OriginalDestination if is_ipv6 => NFT_CT_DST_IP6,
+                    PacketField::OriginalDestination | PacketField::ReplyDestination if is_ipv6 => NFT_CT_DST_IP6,
                     PacketField::OriginalSource => NFT_CT_SRC_IP,
-                    PacketField::OriginalDestination => NFT_CT_DST_IP,
+                    PacketField::OriginalDestination | PacketField::ReplyDestination => NFT_CT_DST_IP,
                     _ => NFT_CT_PROTO_DST,
                 };
+                let direction = if matches!(field, PacketField::ReplyDestination) { IP_CT_DIR_REPLY } else { IP_CT_DIR_ORIGINAL };
                 let mut data = Vec::new();
                 attribute(&mut data, NFTA_CT_DREG, &register.to_be_bytes());
                 attribute(&mut data, NFTA_CT_KEY, &key.to_be_bytes());
-                attribute(&mut data, NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+                attribute(&mut data, NFTA_CT_DIRECTION, &[direction]);
                 self.expression("ct", &data);
                 return self;
             }

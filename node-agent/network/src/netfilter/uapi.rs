@@ -202,6 +202,7 @@ pub const CTA_PROTO_NUM: u16 = 1;
 pub const CTA_PROTO_SRC_PORT: u16 = 2;
 pub const CTA_PROTO_DST_PORT: u16 = 3;
 pub const IP_CT_DIR_ORIGINAL: u8 = 0;
+pub const IP_CT_DIR_REPLY: u8 = 1;
 pub const IPS_SRC_NAT: u32 = 0x10;
 pub const IPS_DST_NAT: u32 = 0x20;
 // NF_CT_STATE_BIT(IP_CT_ESTABLISHED) and so on.
