@@ -1,6 +1,7 @@
 """The gateway and encrypted pod traffic, by the scripts in tests/bench."""
 
 import os
+import re
 import shutil
 
 from qualification.part import Context, NotRun, Result, number, table
@@ -10,7 +11,9 @@ def wireguard(context: Context) -> Result:
     if not all(map(shutil.which, ["wg", "iperf3", "tcpdump", "busybox"])):
         raise NotRun("it needs the packages wireguard-tools, wireguard-go, iperf3, tcpdump and busybox-static")
     passed, output = context.run(["./tests/bench/wireguard", context.copepod])
-    return Result(passed, "".join(f"Pod to pod, the {line}." for line in output.splitlines() if "median ratio" in line))
+    rows = re.findall(r"^(.+): (\S+) Mbit/s, (\S+) ms, (\S+) CPU-s/GiB$", output, re.MULTILINE)
+    cells = ([path, number(float(rate)), delay, cpu] for path, rate, delay, cpu in rows if passed)
+    return Result(passed, table(["Pod to pod", "Mbit/s", "Round trip in ms", "CPU-seconds per GiB"], cells))
 
 
 def gateway(context: Context) -> Result:
