@@ -63,6 +63,14 @@ impl LabCluster {
         LabCluster::up_as(&program(), n_servers, n_nodes, flags)
     }
 
+    /// Starts one server, and nodes whose agents have this value of the setting `encryption`.
+    pub fn up_with_encryption(mode: &str, n_nodes: u32, flags: &[&str]) -> LabCluster {
+        // Agents read the file again when they restart.
+        let settings = beside_program(&format!("{LAB}-encryption.yaml")).display().to_string();
+        fs::write(&settings, format!("agent: {{encryption: {mode}}}")).expect("written");
+        LabCluster::up_with(1, n_nodes, &[&["--config", &settings], flags].concat())
+    }
+
     /// The same with members that run another binary.
     pub fn up_as(members: &Path, n_servers: u32, n_nodes: u32, flags: &[&str]) -> LabCluster {
         let mut cluster = LabCluster::cleared(members);

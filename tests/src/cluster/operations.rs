@@ -14,6 +14,7 @@ pub(crate) mod installed;
 mod keys;
 mod log_level;
 mod one_address;
+mod planted_secrets;
 mod rebalancing;
 mod rehearsals;
 mod report;

@@ -43,7 +43,7 @@ fn ipv6(pod: &Value) -> &Value {
 #[ignore = "needs root, cluster, kubectl"]
 fn a_running_cluster_adds_ipv6_and_a_service_cidr() {
     // n1 and n2 share a link. n3 is reached through WireGuard.
-    let cluster = LabCluster::up_with(1, 3, &["--nat", "1"]);
+    let cluster = LabCluster::up_with_encryption("between-links", 3, &["--nat", "1"]);
     let old = start_web(&cluster, "old", 3);
     let dual = service("web", json!({"ipFamilyPolicy": "RequireDualStack"}));
     assert!(text(&cluster.try_apply(&dual)).contains("not configured for dual-stack"));

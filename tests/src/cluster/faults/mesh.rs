@@ -1,4 +1,4 @@
-//! Nodes behind NAT: their pods reach each other through WireGuard, directly or through a server.
+//! Pods of different nodes reach each other through WireGuard: in one subnet, behind NAT, and through a server.
 
 use std::{
     fs,
@@ -82,43 +82,86 @@ fn pods_behind_nat_are_reached_encrypted_also_without_udp_and_without_their_agen
 }
 
 #[test]
+#[ignore = "needs root, cluster, tcpdump, iptables-nft"]
+fn by_default_nothing_for_a_pod_crosses_in_plain_text_through_a_firewall_with_the_manuals_ports() {
+    let cluster = LabCluster::up(1, 2);
+    let rules = [
+        "-A INPUT -i lo -j ACCEPT",
+        "-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+        "-A INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT",
+        "-A INPUT -p udp --dport 8473 -j ACCEPT",
+        "-P INPUT DROP",
+        "-P FORWARD DROP",
+    ];
+    for node in ["n1", "n2"] {
+        for rule in rules {
+            cluster.in_namespace(node, &["iptables-nft"].into_iter().chain(rule.split(' ')).collect::<Vec<_>>());
+        }
+    }
+
+    let serve = format!("echo {MARKER} > /tmp/index.html; exec busybox httpd -f -h /tmp -p 8080");
+    apply_site(&cluster, "nodeName: n2", &serve);
+    let file = cluster.directory().join("capture").display().to_string();
+    let _capture = Capture::start(&file);
+
+    // The client is on n1, so that only what n1 forwards crosses the link.
+    let n1 = cluster.node_address("n1");
+    until_the_client_gets_the_marker(&cluster, &["site:8080".to_owned(), format!("{n1}:30080"), n1.clone()]);
+    assert_no_marker(&cluster, &file, &format!("{n1}:80"));
+    assert!(cluster.ok(&["why", "node/n1"]).lines().any(|line| line.contains("direct") && line.contains("WireGuard")));
+}
+
+#[test]
 #[ignore = "needs root, cluster, tcpdump"]
 fn with_always_nothing_for_a_host_network_pod_crosses_in_plain_text() {
-    let settings = tempfile::NamedTempFile::new().expect("created");
-    fs::write(settings.path(), "agent: {encryption: always}").expect("written");
-    let cluster = LabCluster::up_with(1, 2, &["--config", &settings.path().display().to_string()]);
+    let cluster = LabCluster::up_with_encryption("always", 2, &[]);
     let host = cluster.node_address("n2");
+    let serve = format!("echo {MARKER} > /tmp/index.html; exec busybox httpd -f -h /tmp -p {host}:8080");
+    apply_site(&cluster, "nodeName: n2, hostNetwork: true", &serve);
+    let file = cluster.directory().join("capture").display().to_string();
+    let _capture = Capture::start(&file);
+
+    let n1 = cluster.node_address("n1");
+    let addresses = [format!("{host}:8080"), "site:8080".to_owned(), format!("{n1}:30080"), n1];
+    until_the_client_gets_the_marker(&cluster, &addresses);
+    assert_no_marker(&cluster, &file, &format!("{host}:8080"));
+}
+
+/// Starts the pod `site` with a node port and an Ingress, and the pod `client` on n1.
+fn apply_site(cluster: &LabCluster, spec: &str, serve: &str) {
     let pod = |name: &str, spec: &str, script: &str| {
         format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, labels: {{app: {name}}}}}, spec: {{{spec},
               terminationGracePeriodSeconds: 0, containers: [{{name: c, image: '{BUSYBOX}', args: [-c, '{script}']}}]}}}}"
         )
     };
-    let serve = format!("echo {MARKER} > /tmp/index.html; exec busybox httpd -f -h /tmp -p {host}:8080");
     let objects = [
-        pod("host", "nodeName: n2, hostNetwork: true", &serve),
+        pod("site", spec, serve),
         pod("client", "nodeName: n1", "exec busybox sleep 600"),
-        "{apiVersion: v1, kind: Service, metadata: {name: host}, spec: {type: NodePort, selector: {app: host},
+        "{apiVersion: v1, kind: Service, metadata: {name: site}, spec: {type: NodePort, selector: {app: site},
           ports: [{port: 8080, nodePort: 30080}]}}"
             .to_owned(),
-        "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: host},
-          spec: {defaultBackend: {service: {name: host, port: {number: 8080}}}}}"
+        "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: site},
+          spec: {defaultBackend: {service: {name: site, port: {number: 8080}}}}}"
             .to_owned(),
     ];
     cluster.apply(&objects.join("\n---\n"));
-    ["host", "client"].into_iter().for_each(|app| cluster.until_ready(app, 1));
-    let file = cluster.directory().join("capture").display().to_string();
-    let _capture = Capture::start(&file);
-    let n1 = cluster.node_address("n1");
-    for address in [format!("{host}:8080"), "host:8080".to_owned(), format!("{n1}:30080"), n1] {
+    ["site", "client"].into_iter().for_each(|app| cluster.until_ready(app, 1));
+}
+
+fn until_the_client_gets_the_marker(cluster: &LabCluster, addresses: &[String]) {
+    for address in addresses {
         cluster.until(&format!("the pod answers at {address}"), || {
-            let output =
-                cluster.try_run(&["exec", "client", "--", "busybox", "timeout", "10", "wget", "-qO-", &address]);
+            let output = cluster.try_run(&["exec", "client", "--", "busybox", "timeout", "10", "wget", "-qO-", address]);
             String::from_utf8_lossy(&output.stdout).contains(MARKER)
         });
     }
-    let has = |text: &str| fs::read(&file).expect("captured").windows(text.len()).any(|bytes| bytes == text.as_bytes());
-    let _ = fetch(&format!("{host}:8080"), "/end-of-capture");
+}
+
+/// A last request from outside to `address` shows that the capture is complete.
+fn assert_no_marker(cluster: &LabCluster, file: &str, address: &str) {
+    let has = |text: &str| fs::read(file).expect("captured").windows(text.len()).any(|bytes| bytes == text.as_bytes());
+    let _ = fetch(address, "/end-of-capture");
     cluster.until("the capture has the last request, which is in plain text", || has("/end-of-capture"));
     assert!(!has(MARKER));
 }

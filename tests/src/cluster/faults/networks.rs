@@ -22,8 +22,8 @@ fn answering(cluster: &LabCluster, node: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root, cluster, iptables-nft"]
-fn pods_reach_each_other_past_firewalls_and_through_clouds() {
-    let cluster = LabCluster::up(1, 2);
+fn unencrypted_pods_reach_each_other_past_firewalls_and_through_clouds() {
+    let cluster = LabCluster::up_with_encryption("never", 2, &[]);
     // As in clouds: the network drops packets whose source is not the machine's own address.
     let cloud = "table ip cloud { chain sent { type filter hook postrouting priority 300; \
                  oifname \"eth0\" ip saddr 10.244.0.0/16 drop; }; }";
@@ -88,7 +88,7 @@ fn requests_stay_in_their_zone_while_it_has_pods() {
 #[test]
 #[ignore = "needs root, cluster"]
 fn without_a_server_a_service_skips_a_dead_node_and_finds_its_pods_after_a_reboot() {
-    // A node behind NAT is reached through WireGuard.
+    // The handshake with a node behind NAT usually needs a server.
     for flags in [&[][..], &["--nat", "1"]] {
         let cluster = LabCluster::up_with(1, 2, flags);
         cluster.apply(&hello_manifest(2, "hello"));

@@ -10,7 +10,7 @@ const VERDICT_MAX: Duration = Duration::from_secs(240);
 #[test]
 #[ignore = "long: waits for probes to fail, to fall back, to fail there too, and to succeed; needs root, cluster"]
 fn a_plain_path_that_fails_falls_back_to_wireguard_is_reported_and_comes_back() {
-    let cluster = LabCluster::up_with(1, 2, &["--ipv6"]);
+    let cluster = LabCluster::up_with_encryption("between-links", 2, &["--ipv6"]);
     let why = || cluster.ok(&["why", "node/n1"]);
     let until_row = |words: [&str; 2]| {
         let has_row = || why().lines().any(|line| words.iter().all(|word| line.contains(word)));

@@ -53,9 +53,9 @@ fn a_report_has_every_machine_that_answers_and_no_secret() {
     ] {
         cluster.apply(&object.to_string());
     }
-    cluster.until("events quote the password", || {
+    cluster.until("events quote the output, with the password masked", || {
         let events = cluster.kubectl("get events");
-        ["refused", "hooked"].iter().all(|word| events.contains(&format!("{word} {FORMER_PASSWORD}")))
+        ["refused", "hooked"].iter().all(|word| events.contains(&format!("{word} ${{PASSWORD}}")))
     });
     cluster.apply(&secret(PASSWORD).to_string());
     cluster

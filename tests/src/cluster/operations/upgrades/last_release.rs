@@ -10,7 +10,7 @@ use super::{
     settled_status, snapshot_and_change_leader,
     traffic::{Traffic, WebSocket},
 };
-use crate::cluster::harness::{LabCluster, program};
+use crate::cluster::harness::{LabCluster, program, text};
 
 /// Each machine runs a copy of the binary.
 #[track_caller]
@@ -58,10 +58,22 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
         println!("{}", lookups.end());
     }
 
+    // The switch to WireGuard resets connections between nodes, so a firewall holds it back until the traffic ends.
+    let closed = "table ip closed { chain c { type filter hook input priority -10; iifname eth0 udp dport 8473 drop; }; }";
+    NODES.iter().for_each(|node| cluster.in_namespace(node, &["nft", closed]));
+
     let lookups = Lookups::start(&cluster, &NODES);
     has(&cluster.ok(&["upgrade", "finalize"]), &format!("now at level {}", ClusterLevel::NEWEST));
     has(&cluster.fails(&["upgrade", "rollback"]), "cannot be rolled back, because the upgrade was finalized");
     snapshot_and_change_leader(&cluster);
+    let reports_plain_pair = || text(&cluster.try_run(&["status"])).contains("is not encrypted");
+    cluster.until("status reports the pairs in plain text", reports_plain_pair);
     socket.check();
     println!("{}; {}", lookups.end(), traffic.end(&cluster));
+
+    NODES.iter().for_each(|node| cluster.in_namespace(node, &["nft", "delete table ip closed"]));
+    cluster.until("the pairs switch to WireGuard", || {
+        let why = cluster.ok(&["why", "node/n1"]);
+        why.lines().filter(|line| line.contains("WireGuard") && line.contains("IPv4 ok")).count() == NODES.len() - 1
+    });
 }
