@@ -120,8 +120,12 @@ pub async fn try_network(
     let (outcome, consequence, module) = match feature {
         NetworkFeature::Veth => (CheckOutcome::Failed, "cannot create the veth pair of a pod", "veth"),
         NetworkFeature::Nftables => (CheckOutcome::Failed, "cannot create the nftables rules of Services", "nf_tables"),
-        NetworkFeature::Vxlan => (CheckOutcome::Warning, "no VXLAN, which pods need between most nodes", "vxlan"),
-        NetworkFeature::Wireguard => (CheckOutcome::Warning, "pods cannot reach nodes in other subnets", "tun"),
+        NetworkFeature::Vxlan => {
+            (CheckOutcome::Warning, "no VXLAN, which IPv6 and unencrypted pod traffic need", "vxlan")
+        }
+        NetworkFeature::Wireguard => {
+            (CheckOutcome::Warning, "no WireGuard, which pods need to reach other nodes", "tun")
+        }
     };
     let found = format!("{consequence}: {error}");
     Err(MachineCheck { name: "pod network", outcome, found, fix: distribution.load_module(module) })

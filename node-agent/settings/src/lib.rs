@@ -76,13 +76,13 @@ pub struct NodeSettings {
     #[arg(long, env = "COPEPOD_ALLOWED_UNSAFE_SYSCTLS", value_name = "PATTERNS", default_value = "", hide_default_value = true,
         value_parser = sysctls)]
     pub allowed_unsafe_sysctls: SysctlAllowlist,
-    /// When to encapsulate pod traffic between nodes in VXLAN: auto (across routers, or if the network drops packets
+    /// When to encapsulate unencrypted pod traffic between nodes in VXLAN: auto (across routers, or if the network drops packets
     /// with pod addresses), always, or between-links (only across routers)
     #[arg(long, env = "COPEPOD_TUNNEL", value_name = "WHEN", default_value = "auto")]
     pub tunnel: TunnelMode,
-    /// When to encrypt pod traffic between nodes with WireGuard: between-links (only between different subnets),
-    /// always, or never. If two nodes have different settings, the stricter one applies [default: between-links; never
-    /// on nodes upgraded from 0.1.0]
+    /// When to encrypt pod traffic between nodes with WireGuard: pods (all traffic to pod addresses), always (to node
+    /// addresses too), between-links (only between different subnets), or never. If two nodes have different settings,
+    /// the stricter one applies [default: pods]
     #[arg(long, env = "COPEPOD_ENCRYPTION", value_name = "WHEN")]
     pub encryption: Option<PodEncryption>,
     /// Forward packets from other machines only if they are replies, are sent to a published port, or come from another

@@ -193,7 +193,10 @@ impl NftRule {
             PacketField::Random(below) => {
                 ("numgen", vec![(NFTA_NG_DREG, register), (NFTA_NG_MODULUS, below), (NFTA_NG_TYPE, NFT_NG_RANDOM)])
             }
-            PacketField::OriginalSource | PacketField::OriginalDestination | PacketField::OriginalPort | PacketField::ReplyDestination => {
+            PacketField::OriginalSource
+            | PacketField::OriginalDestination
+            | PacketField::OriginalPort
+            | PacketField::ReplyDestination => {
                 let key: u32 = match field {
                     PacketField::OriginalSource if is_ipv6 => NFT_CT_SRC_IP6,
                     PacketField::OriginalDestination | PacketField::ReplyDestination if is_ipv6 => NFT_CT_DST_IP6,
@@ -201,7 +204,8 @@ impl NftRule {
                     PacketField::OriginalDestination | PacketField::ReplyDestination => NFT_CT_DST_IP,
                     _ => NFT_CT_PROTO_DST,
                 };
-                let direction = if matches!(field, PacketField::ReplyDestination) { IP_CT_DIR_REPLY } else { IP_CT_DIR_ORIGINAL };
+                let direction =
+                    if matches!(field, PacketField::ReplyDestination) { IP_CT_DIR_REPLY } else { IP_CT_DIR_ORIGINAL };
                 let mut data = Vec::new();
                 attribute(&mut data, NFTA_CT_DREG, &register.to_be_bytes());
                 attribute(&mut data, NFTA_CT_KEY, &key.to_be_bytes());

@@ -152,7 +152,8 @@ fn apply_site(cluster: &LabCluster, spec: &str, serve: &str) {
 fn until_the_client_gets_the_marker(cluster: &LabCluster, addresses: &[String]) {
     for address in addresses {
         cluster.until(&format!("the pod answers at {address}"), || {
-            let output = cluster.try_run(&["exec", "client", "--", "busybox", "timeout", "10", "wget", "-qO-", address]);
+            let output =
+                cluster.try_run(&["exec", "client", "--", "busybox", "timeout", "10", "wget", "-qO-", address]);
             String::from_utf8_lossy(&output.stdout).contains(MARKER)
         });
     }

@@ -59,7 +59,8 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     }
 
     // The switch to WireGuard resets connections between nodes, so a firewall holds it back until the traffic ends.
-    let closed = "table ip closed { chain c { type filter hook input priority -10; iifname eth0 udp dport 8473 drop; }; }";
+    let closed =
+        "table ip closed { chain c { type filter hook input priority -10; iifname eth0 udp dport 8473 drop; }; }";
     NODES.iter().for_each(|node| cluster.in_namespace(node, &["nft", closed]));
 
     let lookups = Lookups::start(&cluster, &NODES);
