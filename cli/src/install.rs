@@ -192,8 +192,8 @@ async fn start_server(given: &[(String, String)], mut made: InstalledFiles) -> C
     println!("the server is running and starts at boot; the API is at https://{}", client.address());
     name_cluster(&client, given).await;
     println!("  copepod get nodes                         # as root, on this machine");
-    println!("  copepod token create --role server        # to add a server");
-    println!("  copepod token create                      # to add a node");
+    println!("  copepod token create --role server        # for each server to add");
+    println!("  copepod token create                      # for each node to add");
     Ok(client)
 }
 

@@ -209,10 +209,9 @@ async fn start_members(lab: &Lab, ledger: &mut Ledger, say: &Progress) -> CliRes
     let known = client.api::<Node>(None).all().await?;
     // The key of a deleted Node has ended, so its machine joins again.
     let needs_token = |node: &LabMember| !is_member(node) || known.iter().all(|it| it["metadata"]["name"] != node.name);
-    let joining = nodes.iter().any(needs_token);
-    let node_ticket = if joining { Some(ticket(&client, JoiningRole::Node).await?) } else { None };
     for node in &nodes {
-        start(lab, ledger, node, node_ticket.as_ref().filter(|_| needs_token(node)))?;
+        let ticket = if needs_token(node) { Some(ticket(&client, JoiningRole::Node).await?) } else { None };
+        start(lab, ledger, node, ticket.as_ref())?;
     }
     for server in &servers {
         until(ledger, &servers, async || Ok((!is_ready(&server.kubeconfig()).await).then_some(server))).await?;

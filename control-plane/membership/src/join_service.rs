@@ -4,8 +4,8 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use copepod_api::{ClusterGeneration, GenerationRelation, Key, Object, Timestamp, resource::SECRETS};
 use copepod_apiserver::AccountKeysCache;
-use copepod_identity::{JoinTokens, JoiningRole};
-use copepod_nodes::CredentialIssuer;
+use copepod_identity::{JoinTokenTerms, JoinTokens, JoiningRole};
+use copepod_nodes::{CredentialIssuer, redeem_token};
 use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest, RejoinReply, RejoinRequest};
 use copepod_replica::{MembershipChangeError, RaftMember, Replica};
 use copepod_store::{ClusterStore, LeaderLocation, View};
@@ -18,6 +18,9 @@ pub const LEADER_METADATA_KEY: &str = "copepod-leader";
 
 /// The metadata entry with the address at which a member runs, for a caller that claims to be that member.
 pub const ORIGINAL_METADATA_KEY: &str = "copepod-original";
+
+/// The metadata entry with the random ID by which a joining server is recognized when it retries.
+pub const JOIN_ID_METADATA_KEY: &str = "copepod-join-id";
 
 /// The validity of nodes' certificates, which are renewed after two thirds of it.
 const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -101,11 +104,17 @@ impl JoinService {
     }
 
     /// A machine with a server token becomes a learner, and a voter when it has caught up.
-    pub async fn server(&self, request: PeerJoinRequest) -> Result<PeerJoinReply, Status> {
+    pub async fn server(&self, request: PeerJoinRequest, join_id: Option<&str>) -> Result<PeerJoinReply, Status> {
         let view = self.view_of_leader().await?;
-        self.verify(&view, &request.token, JoiningRole::Server)?;
+        let secret = self.verify(&view, &request.token, JoiningRole::Server)?;
         copepod_api::validation::names::dns_subdomain(&request.name)
             .map_err(|why| Status::invalid_argument(format!("server name {:?}: {why}", request.name)))?;
+        if JoinTokenTerms::of(secret.value()).is_single_use {
+            // A server of 0.5.0 sends no ID.
+            let proof = join_id.unwrap_or(&request.address);
+            redeem_token(&*self.store, secret, JoiningRole::Server, &request.name, proof).await?;
+        }
+
         let member = self
             .replica
             .add_member(&request.name, &request.address)
@@ -120,8 +129,8 @@ impl JoinService {
         })
     }
 
-    /// Checks a token against its Secret in kube-system, which holds a hash of the secret part.
-    fn verify(&self, view: &View, text: &str, role: JoiningRole) -> Result<(), Status> {
+    /// Checks a token against its Secret in kube-system, which holds a hash of the secret part. Returns that Secret.
+    fn verify<'v>(&self, view: &'v View, text: &str, role: JoiningRole) -> Result<&'v Arc<Object>, Status> {
         let refused = || {
             Status::unauthenticated(
                 "the token is unknown, expired or from another cluster; create a new one with `copepod token create`",
@@ -141,13 +150,13 @@ impl JoinService {
                  using this version of the CLI and an administrator's client certificate",
             ));
         }
-        Ok(())
+        Ok(secret)
     }
 }
 
 impl CredentialIssuer for JoinService {
     fn admit(&self, view: &View, token: &str) -> Result<(), Status> {
-        self.verify(view, token, JoiningRole::Node)
+        self.verify(view, token, JoiningRole::Node).map(drop)
     }
 
     fn sign_node(&self, request: &str, user: &copepod_api::User) -> Result<String, String> {

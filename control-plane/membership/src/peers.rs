@@ -225,8 +225,9 @@ impl Peers for PeerService {
     type RaftStream = BoxStream<'static, Result<RaftClosed, Status>>;
 
     async fn join(&self, request: Request<PeerJoinRequest>) -> Result<Response<PeerJoinReply>, Status> {
-        let request = request.into_inner();
-        self.admission.server(request).await.map(Response::new)
+        let (metadata, _, request) = request.into_parts();
+        let join_id = metadata.get(crate::join_service::JOIN_ID_METADATA_KEY).and_then(|id| id.to_str().ok());
+        self.admission.server(request, join_id).await.map(Response::new)
     }
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinReply>, Status> {

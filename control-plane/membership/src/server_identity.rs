@@ -9,6 +9,7 @@ use copepod_proto::peers::{Member, PeerJoinReply, PeerJoinRequest, peers_client:
 use copepod_replica::{RaftMember, RecoveredCluster, Replica, ReplicaStart};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tonic::metadata::AsciiMetadataValue;
 
 use crate::{
     JoinTarget, MemberSettings, MembershipError,
@@ -23,6 +24,9 @@ const JOIN_MAX: Duration = Duration::from_secs(60);
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
 pub const IDENTITY_FILE: &str = "server.json";
+
+/// Has the random ID that a single-use token is bound to, while this server joins.
+const JOIN_ID_FILE: &str = "join-id";
 
 /// Exists once the other servers have said that this one is a clone, and has the address of the original.
 const DUPLICATE: &str = "duplicate";
@@ -138,6 +142,7 @@ pub async fn load_or_create_identity(
         }
     };
     keep(&file, &place)?;
+    let _ = fs::remove_file(config.data_dir.join(JOIN_ID_FILE));
     Ok(place)
 }
 
@@ -300,19 +305,37 @@ fn read(file: &Path) -> Result<Option<ServerIdentity>, MembershipError> {
     }
 }
 
+/// Returns the ID of an earlier attempt to join, or stores a new one. A name and an address would not do, because
+/// whoever has the token could claim them.
+fn join_id(data_dir: &Path) -> Result<String, MembershipError> {
+    let file = data_dir.join(JOIN_ID_FILE);
+    if let Ok(id) = fs::read_to_string(&file) {
+        return Ok(id);
+    }
+
+    let id = format!("{:032x}", rand::random::<u128>());
+    write_private_file(&file, id.as_bytes())?;
+    Ok(id)
+}
+
 /// Sends the request to any server, follows it to the leader, and tries again while there is none.
 async fn request_join(config: &MemberSettings, join: &JoinTarget) -> Result<PeerJoinReply, MembershipError> {
     let failed = |cause: String| MembershipError::Join { server: join.server.clone(), cause };
     let text = join.token.clone().unwrap_or_default();
     let token = JoinTokens::parse(&text).map_err(|error| failed(error.to_string()))?;
+    let id: AsciiMetadataValue = join_id(&config.data_dir)?
+        .parse()
+        .map_err(|_| failed(format!("{} is damaged; delete it", config.data_dir.join(JOIN_ID_FILE).display())))?;
     let deadline = tokio::time::Instant::now() + JOIN_MAX;
     let mut server = join.server.clone();
     loop {
         let request =
             PeerJoinRequest { token: text.clone(), name: config.name.clone(), address: config.advertise.clone() };
+        let mut request = from_this_build(request);
+        request.metadata_mut().insert(crate::join_service::JOIN_ID_METADATA_KEY, id.clone());
         let channel = pinned_connection::connect_pinned(&server, &token.fingerprint).await;
         let outcome = match channel {
-            Ok(channel) => PeersClient::new(channel).join(from_this_build(request)).await,
+            Ok(channel) => PeersClient::new(channel).join(request).await,
             Err(error) if CaMismatch::of(&*error) == Some(CaMismatch::OtherCluster) => {
                 return Err(failed(error_chain(&*error)));
             }

@@ -21,7 +21,7 @@ mod reports;
 mod service;
 mod sessions;
 
-pub use certificates::join::CredentialIssuer;
+pub use certificates::join::{CredentialIssuer, redeem_token};
 pub use certificates::serving::CallerAddress;
 pub use leases::NodeLeases;
 pub use reports::demand::{GatewayDemand, TrafficReader};

@@ -205,8 +205,8 @@ fn a_lost_disk_is_replaced_and_a_lost_majority_recovered() {
 fn a_node_that_lost_its_disk_joins_again_and_gives_itself_no_role() {
     let cluster = LabCluster::up(1, 1);
     let uid = cluster.get(&["node", "n1"])["metadata"]["uid"].clone();
-    let said = cluster.fails(&["token", "create", "--role", "server", "--once"]);
-    assert!(said.contains("--node and --once apply only to node tokens"), "{said}");
+    let said = cluster.fails(&["token", "create", "--role", "server", "--node", "n1"]);
+    assert!(said.contains("--node applies only to node tokens"), "{said}");
     let token = cluster.ok(&["token", "create", "--node", "n1", "--once"]);
     let arguments = fs::read_to_string(format!("/proc/{}/cmdline", cluster.process("n1"))).expect("it runs");
     crash(&cluster, "n1");

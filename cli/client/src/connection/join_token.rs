@@ -9,9 +9,9 @@ use serde_json::json;
 use super::Client;
 use crate::error::{CliResult, ErrorContext, if_found};
 
-/// A token for machines that this command is about to start.
+/// A token for one machine that this command is about to start.
 pub async fn for_now(client: &Client, role: JoiningRole) -> CliResult<String> {
-    create(client, role, &JoinTokenTerms::default(), Duration::from_secs(600)).await
+    create(client, role, &JoinTokenTerms { node: None, is_single_use: true }, Duration::from_secs(600)).await
 }
 
 /// Creates the token's Secret. The cluster keeps only a hash of the secret part, so the token can be shown only now.

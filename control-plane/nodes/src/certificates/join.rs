@@ -12,7 +12,7 @@ use copepod_api::{
     resource::{NODES, SECRETS},
     validation::names,
 };
-use copepod_identity::{JoinTokenTerms, JoinTokens, requested_key};
+use copepod_identity::{JoinTokenTerms, JoinTokens, JoiningRole, requested_key};
 use copepod_proto::{LEADER, nodes::JoinRequest};
 use copepod_store::{ClusterStore, LeaderLocation, View};
 use k8s_openapi::api::core::v1::Secret;
@@ -91,39 +91,42 @@ pub async fn admit(
         }
         tracing::info!(node = name, "a node is rejoining under an existing name");
     }
-    if terms.is_single_use {
-        redeem_token(store, secret, JoinTokens::used_by(&kept), join_request).await
-    } else {
-        Ok(())
+    if !terms.is_single_use {
+        return Ok(());
     }
+
+    let key = requested_key(certificate_request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    redeem_token(store, secret, JoiningRole::Node, name, &key).await
 }
 
-/// Records that this machine has used a single-use token. The same machine may use it again, because an answer can be
-/// lost.
-async fn redeem_token(
+/// Records that a machine has used a single-use token. `proof` is what only that machine can present. It may use the
+/// token again, because an answer can be lost.
+pub async fn redeem_token(
     store: &dyn ClusterStore,
     secret: &Object,
-    used: Option<String>,
-    join_request: &JoinRequest,
+    role: JoiningRole,
+    name: &str,
+    proof: &str,
 ) -> Result<(), Status> {
-    let key = requested_key(&join_request.certificate_request)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let machine = format!("{}/{key}", join_request.node_name);
-    match used {
-        Some(used) if used == machine => return Ok(()),
-        Some(used) => {
-            let node = used.split('/').next().unwrap_or_default();
-            return Err(Status::permission_denied(format!(
-                "the token was for one machine, and the node {node:?} has joined with it; create another one with \
-                 `copepod token create`"
-            )));
+    if let Some(used) = JoinTokens::used_by(&secret.to_value()) {
+        let (used_name, used_proof) = used.split_once('/').unwrap_or((used.as_str(), ""));
+
+        // A server may have to choose another name, but a node must not get certificates for several.
+        if used_proof == proof && (used_name == name || role == JoiningRole::Server) {
+            return Ok(());
         }
-        None => {}
+
+        let (noun, flag) = if role == JoiningRole::Server { ("server", " --role server") } else { ("node", "") };
+        return Err(Status::permission_denied(format!(
+            "the token was for one machine, and the {noun} {used_name:?} has used it; create another one with \
+             `copepod token create{flag}`, and add --reusable if it is for several machines"
+        )));
     }
+
     require_leader(store, "accepts single-use tokens")?;
     // If two machines come at once, the second finds another revision, and asks again.
     let metadata = json!({"uid": secret.meta.uid, "resourceVersion": secret.revision.to_string()});
-    let patch = json!({"metadata": metadata, "data": JoinTokens::mark_used_by(&machine)});
+    let patch = json!({"metadata": metadata, "data": JoinTokens::mark_used_by(&format!("{name}/{proof}"))});
     let user = User::system(NODE_SERVICE_USER);
     let request = Request::merge::<Secret>(&user, secret.key.namespace(), secret.key.name(), patch);
     store.submit(vec![request]).await.map(drop).map_err(|status| Status::unavailable(status.message().to_owned()))
@@ -158,7 +161,7 @@ mod tests {
     use copepod_api::{
         EncodedObject, Op, Patch, Precondition, RequestAction, Resource, Revision, Timestamp, Txn, WriteResponse,
     };
-    use copepod_identity::{CertificateAuthority, JoiningRole};
+    use copepod_identity::CertificateAuthority;
     use copepod_store::{Cursor, cluster_store::BoxFuture};
     use serde_json::Value;
     use tonic::Code;
@@ -343,7 +346,20 @@ mod tests {
         cluster.join(&once, "n1", &request(&first)).await.expect("the answer may have been lost");
         for (name, key) in [("n2", &first), ("n1", &second)] {
             let (code, why) = cluster.join(&once, name, &request(key)).await.unwrap_err();
-            assert_eq!((code, why.contains("the node \"n1\" has joined")), (Code::PermissionDenied, true), "{why}");
+            assert_eq!((code, why.contains("the node \"n1\" has used it")), (Code::PermissionDenied, true), "{why}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_is_recognized_by_its_proof_and_not_by_its_name() {
+        let cluster = Cluster::new();
+        let token = cluster.token(&JoinTokenTerms { node: None, is_single_use: true });
+        let key = Key::new(SECRETS, JoinTokens::NAMESPACE, JoinTokens::parse(&token).unwrap().secret_name().as_str());
+
+        for (name, proof, is_admitted) in [("s2", "a", true), ("s2", "a", true), ("s3", "a", true), ("s2", "b", false)] {
+            let secret = cluster.view().object(&key).unwrap().clone();
+            let outcome = redeem_token(&cluster, &secret, JoiningRole::Server, name, proof).await;
+            assert_eq!(outcome.is_ok(), is_admitted, "{name} with {proof}");
         }
     }
 

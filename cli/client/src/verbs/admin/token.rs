@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use copepod_api::Gate;
 use copepod_identity::{JoinTokenTerms, JoiningRole};
 
 use crate::{
@@ -14,10 +15,13 @@ use crate::{
 #[derive(Subcommand)]
 pub enum TokenCommand {
     /// Create and print a join token for a node or server
+    ///
+    /// A token admits one machine, which can retry with it.
     #[command(after_help = "Examples:
   copepod token create
   copepod token create --role server
-  copepod token create --node n4 --once --ttl 1h")]
+  copepod token create --node n4
+  copepod token create --reusable --ttl 1h")]
     Create(Create),
 }
 
@@ -35,8 +39,11 @@ pub struct Create {
     /// Allow only the node with this name to join (node tokens only)
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Allow only one machine to join with the token (node tokens only)
+    /// Allow any number of machines to join with the token, until it expires
     #[arg(long)]
+    reusable: bool,
+    /// The default since 0.6.0, which scripts may still pass
+    #[arg(long, hide = true, conflicts_with = "reusable")]
     once: bool,
 }
 
@@ -52,22 +59,30 @@ fn ttl(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn run(client: &Client, token: TokenCommand) -> CliResult {
-    let TokenCommand::Create(Create { role, ttl, hours, node, once }) = token;
-    if role == JoinRoleArg::Server && (node.is_some() || once) {
-        return Err(CliError::new("--node and --once apply only to node tokens")
-            .hint("remove these flags, or remove --role server"));
+    let TokenCommand::Create(Create { role, ttl, hours, node, reusable, once: _ }) = token;
+    if role == JoinRoleArg::Server && node.is_some() {
+        return Err(CliError::new("--node applies only to node tokens").hint("remove it, or remove --role server"));
     }
     if let Some(node) = &node {
         copepod_api::validation::names::dns_subdomain(node).context(format!("--node {node:?}"))?;
     }
-    let terms = JoinTokenTerms { node, is_single_use: once };
+    let terms = JoinTokenTerms { node, is_single_use: !reusable };
     let (role, verb) = match role {
         JoinRoleArg::Node => (JoiningRole::Node, "agent --server"),
         JoinRoleArg::Server => (JoiningRole::Server, "server --join"),
     };
     let ttl = hours.map_or(ttl, |hours| Duration::from_secs(hours * 3600));
     let text = join_token::create(client, role, &terms, ttl).await?;
-    eprintln!("on the new machine:  copepod {verb} {} --token <the token below>", client.address());
+    if role == JoiningRole::Server
+        && !reusable
+        && let Ok(Some(limits)) = client.limits().await
+        && limits.level < Gate::SingleUseServerTokens.level()
+    {
+        eprintln!("warning: until the cluster's upgrade is finalized, the token may admit more than one server");
+    }
+
+    let machines = if reusable { "each" } else { "one" };
+    eprintln!("on {machines} new machine:  copepod {verb} {} --token <the token below>", client.address());
     println!("{text}");
     Ok(())
 }
