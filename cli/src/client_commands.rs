@@ -63,7 +63,7 @@ pub enum ClientCommand {
     /// Add, list and remove users
     #[command(
         subcommand,
-        after_help = "Examples:\n  copepod user add developer --role edit -n shop --pod-security baseline\n  copepod user list"
+        after_help = "Examples:\n  copepod user add developer --role edit -n shop\n  copepod user list"
     )]
     User(user::UserCommand),
     /// Revoke a certificate, a user or all admin kubeconfigs

@@ -16,6 +16,7 @@ mod edit;
 mod env;
 mod exec;
 mod get;
+mod grants;
 mod history;
 pub mod kubectl;
 mod label;

@@ -12,6 +12,7 @@ pub mod identities;
 pub mod node_authorizer;
 pub mod node_keys;
 pub mod permissions;
+mod pod_grants;
 mod policy_rule;
 mod rbac_index;
 mod rbac_resources;
@@ -21,6 +22,7 @@ mod subject;
 mod tests;
 
 pub use access_request::{AccessRequest, RequestAttributes};
+pub use pod_grants::{GrantExposure, PodGrant};
 pub use policy_rule::PolicyRule;
 pub use rbac_index::{Decision, RbacIndex};
 pub use rbac_resources::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};

@@ -34,11 +34,11 @@ pub struct RbacIndex {
 }
 
 /// One binding, for one of its subjects.
-struct Grant {
-    name: NamespacedName,
+pub(crate) struct Grant {
+    pub name: NamespacedName,
     role: RoleRef,
     /// Empty if the role does not exist.
-    rules: Arc<[PolicyRule]>,
+    pub rules: Arc<[PolicyRule]>,
 }
 
 #[derive(Deserialize)]
@@ -160,6 +160,13 @@ impl RbacIndex {
     /// may do everything without a rule, so its members only have the rules that bindings give them.
     pub fn rules(&self, user: &User, namespace: &str) -> Vec<PolicyRule> {
         self.grants_to(user, namespace).flat_map(|(_, grant)| grant.rules.iter().cloned()).collect()
+    }
+
+    /// Returns each subject's grants in each namespace, which is empty for the whole cluster.
+    pub(crate) fn grants_by_subject(&self) -> impl Iterator<Item = (&str, &Grantee, &[Grant])> {
+        self.grants.iter().flat_map(|(namespace, held)| {
+            held.iter().map(move |(subject, grants)| (&**namespace, subject, grants.as_slice()))
+        })
     }
 
     fn grants_to<'a>(&'a self, user: &'a User, namespace: &'a str) -> impl Iterator<Item = (Grantee, &'a Grant)> {

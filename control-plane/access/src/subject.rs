@@ -48,6 +48,14 @@ impl BindingSubject {
 }
 
 impl Grantee {
+    /// Returns a user who has only the grants of this subject.
+    pub fn as_user(&self) -> User {
+        match self {
+            Grantee::User(name) => User { name: name.clone(), ..User::default() },
+            Grantee::Group(name) => User { groups: [name.clone()].into(), ..User::default() },
+        }
+    }
+
     /// All keys under which the grants of a user are found.
     pub fn of(user: &User) -> impl Iterator<Item = Grantee> + '_ {
         let groups = user.groups.iter().map(|group| Grantee::Group(group.clone()));

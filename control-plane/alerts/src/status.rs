@@ -3,6 +3,7 @@
 mod applications;
 mod causes;
 mod entrances;
+mod grants;
 mod open_ports;
 mod planned;
 #[cfg(test)]
@@ -43,7 +44,8 @@ impl<'a> StatusQuestion<'a> {
         alerts.extend(not_served);
         alerts.extend(open_ports::all(self));
 
-        let problems = causes::problems(self, alerts, &workloads, &entrances);
+        let mut problems = causes::problems(self, alerts, &workloads, &entrances);
+        problems.extend(grants::unconfined(self));
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());
         if !may_list_pods && !self.may_list_any_pods() {
             unchecked.push("applications were not checked, because you may not list their pods".to_owned());

@@ -40,8 +40,10 @@ mod delete;
 mod exact_rollback;
 mod exclusive_fields;
 mod former_node_keys;
+mod grants;
 pub(crate) mod in_line;
 mod last_applied;
+mod level_changes;
 mod managed_fields;
 mod new_defaults;
 mod new_namespaces;
@@ -208,6 +210,9 @@ fn execute_all(
         }
     }
     refusals::combine_refusals(refused)?;
+    if txn.pending.borrow().is_empty() {
+        grants::confine(txn, stored, requests, &mut replies)?;
+    }
     Ok((dry_runs != 0, replies))
 }
 

@@ -13,6 +13,7 @@ mod field_subresources;
 mod finalizers;
 pub(crate) mod fixture;
 mod gateway_routes;
+mod grants;
 mod hostile;
 mod kinds;
 mod lifecycle;

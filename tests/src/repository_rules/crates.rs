@@ -52,7 +52,7 @@ pub const CRATES: &[CrateRule] = &[
     ),
     pure("volume-operations", &["api", "upgrades", "store", "controllers", "forecast"]),
     pure("diagnosis", &["api", "problems", "upgrades", "store", "releases", "scheduler", "controllers"]),
-    pure("alerts", &["api", "problems", "store", "controllers", "gateways", "diagnosis"]),
+    pure("alerts", &["api", "problems", "store", "access", "controllers", "gateways", "diagnosis"]),
     impure("history", &["api", "problems", "encryption", "store"]),
     impure("replica", &["api", "encryption", "base", "store"]),
     impure("console", &[]),

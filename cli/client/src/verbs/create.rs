@@ -13,14 +13,16 @@ use copepod_api::{
     CollectMap, Quantity,
     json::set_field,
     persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
+    transactions::TxnAction,
 };
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Map, Value, json};
 
+use super::grants::{AccessGrant, PodSecurityArgs, step};
 use crate::{
     cluster::targets::label,
     connection::{Client, rest_mapper::RestMapper},
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, needs_copepod},
     flags::{DryRun, seconds},
     manifests::sources,
     output::{formats::OutputFormat, text},
@@ -168,11 +170,14 @@ struct BindingArgs {
     /// ServiceAccount to bind to the role; can be repeated
     #[arg(long, value_name = "NAMESPACE:NAME")]
     serviceaccount: Vec<String>,
+    #[command(flatten)]
+    security: PodSecurityArgs,
 }
 
 pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -> CliResult {
     let scope = namespace.unwrap_or(client.namespace());
     let dry_run = create.dry_run.unwrap_or(DryRun::None);
+    let security = if let NewObject::Rolebinding(binding) = &create.object { Some(binding.security) } else { None };
     let (kind, name, mut object) = match create.object {
         NewObject::Namespace(Named { name }) => ("namespace", name, json!({})),
         NewObject::Serviceaccount(Named { name }) => ("serviceaccount", name, json!({})),
@@ -202,8 +207,21 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
     if let Some(namespace) = namespace.filter(|_| kind.is_namespaced()) {
         set_field(&mut object, ["metadata", "namespace"], json!(namespace));
     }
-    if dry_run != DryRun::Client {
-        object = client.api_of(kind, scope).create(&object, dry_run == DryRun::Server).await??;
+    match security {
+        _ if dry_run == DryRun::Client => (),
+        Some(security) if client.limits().await?.is_some() => {
+            let objects = vec![step(RBAC, "rolebindings", scope, &name, TxnAction::Create(object.clone()))];
+            let dry_run = dry_run == DryRun::Server;
+            let grant =
+                AccessGrant { command: "create rolebinding", namespace: Some(scope), objects, security, dry_run };
+            grant.send(client).await?;
+
+            if create.output.is_some() && !dry_run {
+                object = client.api_of(kind, scope).get(&name).await??;
+            }
+        }
+        Some(security) if security.is_given() => return Err(needs_copepod("--pod-security")),
+        _ => object = client.api_of(kind, scope).create(&object, dry_run == DryRun::Server).await??,
     }
     match create.output {
         Some(format) if !format.is_table() => print!("{}", format.render(&object, true)),

@@ -356,7 +356,8 @@ mod tests {
         let token = cluster.token(&JoinTokenTerms { node: None, is_single_use: true });
         let key = Key::new(SECRETS, JoinTokens::NAMESPACE, JoinTokens::parse(&token).unwrap().secret_name().as_str());
 
-        for (name, proof, is_admitted) in [("s2", "a", true), ("s2", "a", true), ("s3", "a", true), ("s2", "b", false)] {
+        for (name, proof, is_admitted) in [("s2", "a", true), ("s2", "a", true), ("s3", "a", true), ("s2", "b", false)]
+        {
             let secret = cluster.view().object(&key).unwrap().clone();
             let outcome = redeem_token(&cluster, &secret, JoiningRole::Server, name, proof).await;
             assert_eq!(outcome.is_ok(), is_admitted, "{name} with {proof}");

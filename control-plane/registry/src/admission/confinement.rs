@@ -16,7 +16,7 @@ use crate::{
     write_txn::WriteTxn,
 };
 
-pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
+pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 
 const CONFINED: &str = "a namespace with the Pod Security level baseline or restricted";
 
@@ -56,7 +56,7 @@ fn is_confined(namespace: &Value) -> bool {
     pod_security::is_enforced(namespace) && text_at(namespace, "metadata.name") != "kube-system"
 }
 
-fn priority_violation(pod: &Value) -> Option<String> {
+pub fn priority_violation(pod: &Value) -> Option<String> {
     let class = find_text(pod, "spec.priorityClassName")?;
     let is_system = SYSTEM_PRIORITIES.iter().any(|(name, _)| *name == class);
     is_system.then(|| format!("{CONFINED} cannot use the PriorityClass {class}; remove or change priorityClassName"))

@@ -26,7 +26,7 @@ use crate::{
     write_txn::WriteTxn,
 };
 
-pub const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
+pub(super) const PLUGIN: AdmissionPlugin = AdmissionPlugin { validate, ..NONE };
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
 const LEVELS: [&str; 3] = ["privileged", "baseline", "restricted"];
@@ -36,7 +36,7 @@ const LATEST: &str = "latest";
 pub const PODS_CHECKED_MAX: usize = 3000;
 
 /// The kinds that create pods, and the field with their template.
-const TEMPLATES: &[(&str, &str, &str)] = &[
+pub const TEMPLATES: &[(&str, &str, &str)] = &[
     ("", "replicationcontrollers", "spec.template"),
     ("", "podtemplates", "template"),
     ("apps", "deployments", "spec.template"),
@@ -109,7 +109,7 @@ fn named(what: &str, names: &[&str]) -> String {
 }
 
 /// All violations of a level by a pod, in one sentence.
-fn violations(level: &str, pod: &Value) -> Option<String> {
+pub fn violations(level: &str, pod: &Value) -> Option<String> {
     let checks: &[&[Check]] = match level {
         "baseline" => &[baseline::CHECKS],
         "restricted" => &[baseline::CHECKS, restricted::CHECKS],
@@ -207,22 +207,40 @@ fn validate_compose_service(
 
 /// Warns of hard limits above the default. The node caps them, so they are no reason to reject the service.
 fn warn_of_capped_ulimits(txn: &mut WriteTxn<'_>, template: &Value) {
-    for (key, value) in template["metadata"]["annotations"].as_object().into_iter().flatten() {
-        let Some(service) = key.strip_prefix(ULIMITS_ANNOTATION_PREFIX) else { continue };
-        let Some(Ok(limits)) = value.as_str().map(serde_json::from_str::<Ulimits>) else {
-            txn.warn(format!("the annotation {key} is invalid, so the container cannot start; correct or remove it"));
-            continue;
-        };
+    for (service, _) in ulimits(template).filter(|(_, limits)| limits.is_none()) {
+        txn.warn(format!(
+            "the annotation {ULIMITS_ANNOTATION_PREFIX}{service} is invalid, so the container cannot start; correct or \
+             remove it"
+        ));
+    }
 
-        for (name, limit) in limits {
+    for (service, name) in capped_ulimits(template) {
+        txn.warn(format!(
+            "the ulimit {name} of service {service} is capped at the node's default; a higher limit needs a namespace \
+             with the Pod Security level privileged"
+        ));
+    }
+}
+
+/// Returns the service and the name of each ulimit that a node caps in a confined namespace.
+pub fn capped_ulimits(template: &Value) -> Vec<(&str, String)> {
+    let mut capped = Vec::new();
+    for (service, limits) in ulimits(template) {
+        for (name, limit) in limits.into_iter().flatten() {
             if Ulimit::default_hard(&name).is_some_and(|default| limit.hard > default) {
-                txn.warn(format!(
-                    "the ulimit {name} of service {service} is capped at the node's default; a higher limit needs a \
-                     namespace with the Pod Security level privileged"
-                ));
+                capped.push((service, name));
             }
         }
     }
+    capped
+}
+
+/// Returns the ulimits of each service, or `None` for an invalid annotation.
+fn ulimits(template: &Value) -> impl Iterator<Item = (&str, Option<Ulimits>)> {
+    json::map_at(template, "metadata.annotations").filter_map(|(key, value)| {
+        let limits = value.as_str().and_then(|text| serde_json::from_str(text).ok());
+        Some((key.strip_prefix(ULIMITS_ANNOTATION_PREFIX)?, limits))
+    })
 }
 
 fn validate_pod(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &Value) -> StatusResult<()> {

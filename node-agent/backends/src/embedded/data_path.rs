@@ -144,7 +144,7 @@ impl DataPathCompiler {
             due.extend(now.services.keys().map(|key| key.as_str().into()));
         }
         for (name, old, new) in changed(&before.namespaces, &now.namespaces) {
-            if old.is_some_and(loopback::is_allowed_in) != new.is_some_and(loopback::is_allowed_in) {
+            if loopback::limit_in(old) != loopback::limit_in(new) {
                 let prefix: Arc<str> = format!("{name}/").into();
                 let keys = self.services.range(prefix.clone()..).map(|(key, _)| key);
                 due.extend(keys.take_while(|key| key.starts_with(&*prefix)).cloned());
@@ -246,11 +246,10 @@ impl DataPathCompiler {
     /// Returns the ports that a Service gets at 127.0.0.1 unless a program uses them.
     fn loopback_ports(&self, service: &v1::Service, cluster: &ClusterNetworkState) -> PortSet {
         let namespace = service.metadata.namespace.as_ref().and_then(|name| cluster.namespaces.get(name));
-        if !namespace.is_some_and(|namespace| loopback::is_allowed_in(namespace)) {
-            return PortSet::new();
-        }
+        let limit = loopback::limit_in(namespace.map(|namespace| &**namespace));
 
         let mut ports = loopback::wanted_ports(service);
+        ports.retain(|port| limit.as_ref().is_none_or(|limit| limit.contains(port)));
         ports.retain(|(protocol, number)| !self.reserves(protocol, *number));
         ports
     }

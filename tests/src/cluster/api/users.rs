@@ -125,7 +125,8 @@ fn a_user_works_in_one_namespace_until_access_is_withdrawn() {
 #[test]
 #[ignore = "needs root, cluster"]
 fn a_pod_security_level_confines_the_users_of_a_namespace() {
-    const WARNING: &str = "ada can become root on the nodes";
+    const PROBLEM: &str = "UnconfinedRole";
+    const CONFINED: &str = "the namespace shop gets the Pod Security level baseline";
     let cluster = LabCluster::up(1, 1);
     let directory = tempfile::tempdir().unwrap();
     let ada = directory.path().join("ada").display().to_string();
@@ -136,26 +137,29 @@ fn a_pod_security_level_confines_the_users_of_a_namespace() {
     };
 
     cluster.ok(&words("create namespace shop"));
-    assert!(!stderr_of("user add ada --role view -n shop").contains(WARNING));
-    let add = format!("user add ada --role edit -n shop --kubeconfig-out {ada}");
-    assert!(cluster.fails(&words(&add)).contains("--pod-security baseline"));
-    assert!(!cluster.ok(&words("user list")).contains("shop/edit"));
+    assert!(!stderr_of("user add ada --role view -n shop").contains(CONFINED));
+    assert!(stderr_of(&format!("user add ada --role edit -n shop --kubeconfig-out {ada}")).contains(CONFINED));
 
-    // A role that the user already has is a state, and gets a warning.
-    stderr_of(&format!("{add} --pod-security privileged"));
-    cluster.ok(&words("label namespace shop pod-security.kubernetes.io/enforce-"));
-    assert!(stderr_of("user add ada --role edit -n shop").contains(WARNING));
-    assert!(stderr_of("user invite ada").contains(WARNING));
-    assert!(stderr_of("user list").contains(WARNING));
+    let unlabel = "label namespace shop pod-security.kubernetes.io/enforce-";
+    assert!(cluster.fails(&words(&format!("--kubeconfig {ada} {unlabel}"))).contains("forbidden"));
 
-    assert!(!stderr_of("user invite ada -n shop --pod-security baseline").contains(WARNING));
-    assert!(!stderr_of("user list").contains(WARNING));
+    let status = || text(&cluster.try_run(&words("status -o json")));
+    for grant in ["user invite ada", "create rolebinding team --clusterrole edit --group team -n shop"] {
+        cluster.ok(&words(unlabel));
+        assert!(status().contains(PROBLEM));
+        assert!(stderr_of(grant).contains(CONFINED), "{grant}");
+        assert!(!status().contains(PROBLEM));
+    }
+
     assert!(cluster.fails(&words("user add bob -n shop --pod-security privileged")).contains("stricter"));
     assert!(cluster.fails(&words("user add bob --pod-security baseline")).contains("needs --namespace"));
 
-    assert!(!stderr_of("user add cy --role view -A").contains("can become root"));
-    assert!(stderr_of("user add cy --role edit -A").contains("cy can become root"));
-    assert!(stderr_of("user add di --role edit -n kube-system --pod-security baseline").contains("di can become root"));
+    cluster.ok(&words("user add cy --role view -A"));
+    for add in ["user add cy --role edit -A", "user add di --role edit -n kube-system"] {
+        assert!(cluster.fails(&words(add)).contains("could become root"), "{add}");
+        cluster.ok(&words(&format!("{add} --pod-security privileged")));
+    }
+    assert!(!status().contains(PROBLEM));
 
     let manifest = directory.path().join("web.yaml").display().to_string();
     let spec = "{ports: [{port: 8080}], externalIPs: [198.51.100.7]}";

@@ -1,24 +1,31 @@
 //! `copepod user`: Users with their role bindings, invitations and tokens.
 
 mod access_end;
-mod pod_security;
 mod suspension;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use copepod_api::{Timestamp, suspensions::suspensions, time::rfc3339, transactions::APPLY_PATH, validation::names};
+use copepod_api::{
+    Timestamp,
+    request::TxnPurpose,
+    suspensions::suspensions,
+    time::rfc3339,
+    transactions::{ApplyRequest, TxnAction, TxnObject},
+    validation::names,
+};
 use copepod_identity::{UserInvitation, UserToken};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use serde_json::{Value, json};
 
-use self::{access_end::AccessEnd, pod_security::PodSecurityArgs};
+use self::access_end::AccessEnd;
 use super::revoke;
 use crate::{
     connection::{Api, Client, KubeconfigUpdate, LOGIN_PATH, NewContext, known_servers},
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     output::{list, printable, text, time},
+    verbs::grants::{AccessGrant, PodSecurityArgs, step},
     width::print_table,
 };
 
@@ -34,15 +41,13 @@ pub enum UserCommand {
     /// For a new user, this command prints an invitation to use with `copepod login`. For an existing user, it adds
     /// roles or groups, or changes when access expires.
     #[command(after_help = "Examples:
-  copepod user add developer --role edit -n shop --pod-security baseline
-  copepod user add ci --role edit,image-pusher -n shop --pod-security baseline --kubeconfig-out ci.kubeconfig
+  copepod user add developer --role edit -n shop
+  copepod user add ci --role edit,image-pusher -n shop --kubeconfig-out ci.kubeconfig
   copepod user add contractor --role view -n shop --until 30d
   copepod user add operator --role cluster-admin --all-namespaces")]
     Add(AddUser),
     /// Print an invitation for another device or for OIDC sign-in
-    #[command(
-        after_help = "Examples:\n  copepod user invite developer -n shop --pod-security baseline\n  copepod user invite --oidc"
-    )]
+    #[command(after_help = "Examples:\n  copepod user invite developer -n shop\n  copepod user invite --oidc")]
     Invite {
         /// Name of the user
         #[arg(required_unless_present = "oidc")]
@@ -121,16 +126,9 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
             let mut known = credentials(&stored).filter_map(|(_, it)| it["namespace"].as_str());
             let credential = NewCredential::mint(&name, credential, namespace.or(known.next()))?;
 
-            // Inviting a user does not require the permission to list bindings.
-            let bindings = bindings(client).await.unwrap_or_else(|error| {
-                eprintln!("warning: cannot check the roles of {name}: {}", error.message);
-                Vec::new()
-            });
-            let granted = bindings_of(&bindings, &name, &stored["spec"]["groups"]);
-            security.confine(client, &name, namespace, &granted, &[]).await?;
-
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
-            users(client).merge(&name, &patch).await??;
+            let objects = vec![step("copepod.io", "users", "", &name, TxnAction::MergePatch(patch))];
+            AccessGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
             credential.hand_out(client).await
         }
         UserCommand::Invite { security, .. } => {
@@ -139,7 +137,8 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
                     CliError::new("this server offers no sign-in with OIDC").hint("it needs --authentication-config")
                 );
             }
-            security.apply(client, namespace).await?;
+            let objects = Vec::new();
+            AccessGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
             print_invitation(client, None)
         }
         UserCommand::List => list_users(client).await,
@@ -179,14 +178,9 @@ fn check_not_ended(name: &str, user: &Value) -> CliResult {
     }
 }
 
-/// An entry of a transaction.
-fn step(group: &str, plural: &str, namespace: &str, name: &str, action: &str, body: Value) -> Value {
-    json!({"group": group, "version": "v1", "plural": plural, "namespace": namespace, "name": name, action: body})
-}
-
-async fn commit(client: &Client, steps: Vec<Value>, command: &str) -> CliResult {
-    let txn = json!({"objects": steps, "manager": "copepod", "purpose": {"apply": command}});
-    client.post(APPLY_PATH, &txn).await??;
+async fn commit(client: &Client, objects: Vec<TxnObject>, command: &str) -> CliResult {
+    let purpose = Some(TxnPurpose::Apply(command.into()));
+    client.transact(&ApplyRequest { objects, purpose, ..ApplyRequest::default() }).await??;
     Ok(())
 }
 
@@ -291,22 +285,15 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     let spec = [("groups", json!(groups)), ("credentials", credentials)];
     let spec: Value = spec.into_iter().chain(until.map(|end| ("expires", end.field()))).collect();
     let object = json!({"apiVersion": "copepod.io/v1", "kind": "User", "metadata": {"name": name}, "spec": spec});
-    let action = if stored.is_some() { "mergePatch" } else { "create" };
-    let mut steps = vec![step("copepod.io", "users", "", &name, action, object)];
-
-    let all = bindings(client).await?;
-    let held = if stored.is_some() { bindings_of(&all, &name, &old["spec"]["groups"]) } else { Vec::new() };
-    let mut granted = bindings_of(&all, &name, &json!(groups));
+    let action = if stored.is_some() { TxnAction::MergePatch(object) } else { TxnAction::Create(object) };
+    let mut objects = vec![step("copepod.io", "users", "", &name, action)];
     for role in &roles {
-        let step = binding(client, &name, role, namespace).await?;
-        granted.push(json!({"metadata": {"namespace": namespace}, "roleRef": step["object"]["roleRef"]}));
-        steps.push(step);
+        objects.push(binding(client, &name, role, namespace).await?);
     }
-    let role = |binding: &Value| json!([binding["metadata"]["namespace"], binding["roleRef"]]);
-    granted.retain(|binding| held.iter().all(|other| role(other) != role(binding)));
-    security.confine(client, &name, namespace, &held, &granted).await?;
 
-    commit(client, steps, "user add").await?;
+    // Without the permission to list bindings, the command must fail before it changes anything.
+    bindings(client).await?;
+    AccessGrant { command: "user add", namespace, objects, security, dry_run: false }.send(client).await?;
     let roles = roles_of(&bindings(client).await?, &name, &json!(groups));
     eprintln!("user {name} {}; roles: {roles}", if stored.is_some() { "updated" } else { "created" });
     if let Some(end) = until {
@@ -321,7 +308,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
     }
 }
 
-async fn binding(client: &Client, user: &str, role: &str, namespace: Option<&str>) -> CliResult<Value> {
+async fn binding(client: &Client, user: &str, role: &str, namespace: Option<&str>) -> CliResult<TxnObject> {
     let kind = if if_found(client.api::<ClusterRole>(None).get(role).await?)?.is_some() {
         "ClusterRole"
     } else if namespace.is_some() && if_found(client.api::<Role>(namespace).get(role).await?)?.is_some() {
@@ -336,7 +323,13 @@ async fn binding(client: &Client, user: &str, role: &str, namespace: Option<&str
         "roleRef": {"apiGroup": RBAC, "kind": kind, "name": role},
         "subjects": [{"apiGroup": RBAC, "kind": "User", "name": user}],
     });
-    Ok(step(RBAC, &format!("{}s", own_kind.to_lowercase()), namespace.unwrap_or_default(), &name, "object", object))
+    Ok(step(
+        RBAC,
+        &format!("{}s", own_kind.to_lowercase()),
+        namespace.unwrap_or_default(),
+        &name,
+        TxnAction::Object(object),
+    ))
 }
 
 async fn bindings(client: &Client) -> CliResult<Vec<Value>> {
@@ -349,10 +342,6 @@ fn binds(binding: &Value, user: &str, groups: &Value) -> bool {
         "Group" => list(groups).contains(&subject["name"]),
         _ => false,
     })
-}
-
-fn bindings_of(bindings: &[Value], user: &str, groups: &Value) -> Vec<Value> {
-    bindings.iter().filter(|binding| binds(binding, user, groups)).cloned().collect()
 }
 
 /// `shop/edit`, or `*/view` for the whole cluster.
@@ -401,15 +390,6 @@ async fn list_users(client: &Client) -> CliResult {
     if !suspended.is_empty() {
         eprintln!("note: a restore has suspended users; resume them with `copepod user resume NAME…` or `--all`");
     }
-
-    for user in &users {
-        let name = text(&user["metadata"]["name"]);
-        let is_revoked = revocations.iter().any(|it| it["spec"]["user"] == name);
-        if !is_revoked && !has_expired(&user["spec"]) {
-            let granted = bindings_of(&bindings, name, &user["spec"]["groups"]);
-            pod_security::warn_if_unconfined(client, name, &granted).await;
-        }
-    }
     Ok(())
 }
 
@@ -420,7 +400,7 @@ async fn remove(client: &Client, name: &str) -> CliResult {
     })?;
     let deletion = |group: &str, plural: &str, object: &Value| {
         let [namespace, name, uid] = ["namespace", "name", "uid"].map(|field| text(&object["metadata"][field]));
-        step(group, plural, namespace, name, "delete", json!({ "uid": uid }))
+        step(group, plural, namespace, name, TxnAction::Delete { uid: Some(uid.to_owned()), grace_period: None })
     };
     let (mut steps, mut left) = (vec![deletion("copepod.io", "users", &user)], Vec::new());
     for binding in bindings(client).await?.iter().filter(|binding| binds(binding, name, &Value::Null)) {

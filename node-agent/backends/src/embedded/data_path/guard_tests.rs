@@ -235,4 +235,12 @@ fn the_loopback_serves_only_held_and_free_ports_of_trusted_projects() {
     put_namespace(&mut cluster, "baseline");
     compiler.update(&cluster);
     assert!(on_loopback(&compiler).is_empty());
+
+    for (kept, expected) in [("8080/TCP", &[8080][..]), ("8080/UDP, 9000/TCP", &[])] {
+        let mut namespace = v1::Namespace::clone(&cluster.namespaces["a"]);
+        namespace.metadata.annotations = Some([("copepod.io/loopback-ports".to_owned(), kept.to_owned())].into());
+        cluster.namespaces.insert("a".into(), namespace.into());
+        compiler.update(&cluster);
+        assert_eq!(on_loopback(&compiler), expected, "{kept}");
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Programs trust whatever answers on the loopback, and send it passwords. So the rule is stricter than at the node's other
 //! addresses. A program of the machine gets its port even if the Service came first. A namespace whose Pod Security level
-//! forbids host ports gets no loopback port at all, because it could take one while the program is stopped.
+//! forbids host ports gets no new loopback port, because it could take one while the program is stopped.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,9 @@ use std::{
 use copepod_api::{
     CollectMap,
     compose::PROJECT_LABEL,
-    port_claims::{ClaimScope, PORTS_HELD, PortClaim, PortSet, ProtocolPort, service_ports},
+    port_claims::{
+        ClaimScope, LOOPBACK_PORTS_ANNOTATION, PORTS_HELD, PortClaim, PortSet, ProtocolPort, parse_ports, service_ports,
+    },
 };
 use copepod_network::{ExternalIp, Service, Withheld};
 use k8s_openapi::api::core::v1;
@@ -53,10 +55,13 @@ impl LoopbackListeners {
     }
 }
 
-/// Returns whether the Services of a namespace may have loopback ports.
-pub fn is_allowed_in(namespace: &v1::Namespace) -> bool {
-    let level = namespace.metadata.labels.as_ref().and_then(|labels| labels.get(POD_SECURITY_LABEL));
-    level.is_none_or(|level| level == "privileged")
+/// Returns the only loopback ports that the Services of a namespace may have, or `None` if they may have any.
+pub fn limit_in(namespace: Option<&v1::Namespace>) -> Option<PortSet> {
+    let Some(namespace) = namespace else { return Some(PortSet::new()) };
+    let level = namespace.metadata.labels.as_ref()?.get(POD_SECURITY_LABEL)?;
+
+    let kept = namespace.metadata.annotations.as_ref().and_then(|all| all.get(LOOPBACK_PORTS_ANNOTATION));
+    (level != "privileged").then(|| parse_ports(kept.map_or("", String::as_str)))
 }
 
 /// Returns the ports that a Service wants on the loopback. Only one Service holds a port at the nodes' addresses, so no two

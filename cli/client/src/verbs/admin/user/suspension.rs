@@ -2,6 +2,7 @@
 
 use clap::Args;
 use copepod_api::suspensions::{SUSPENDED_GROUP_PREFIX, suspensions};
+use copepod_api::transactions::{TxnAction, TxnObject};
 use serde_json::{Value, json};
 
 use super::{bindings, commit, credentials, revoke, roles_of, step, users};
@@ -53,9 +54,10 @@ pub async fn resume(client: &Client, args: ResumeArgs) -> CliResult {
 }
 
 /// Returns the step of a transaction that ends a suspension.
-pub fn deletion(suspension: &Value) -> Value {
+pub fn deletion(suspension: &Value) -> TxnObject {
     let metadata = &suspension["metadata"];
-    step("copepod.io", "revocations", "", text(&metadata["name"]), "delete", json!({"uid": metadata["uid"]}))
+    let action = TxnAction::Delete { uid: metadata["uid"].as_str().map(str::to_owned), grace_period: None };
+    step("copepod.io", "revocations", "", text(&metadata["name"]), action)
 }
 
 /// Returns the rows of `user list` for the suspended users and groups that have no User.
