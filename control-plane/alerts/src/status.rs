@@ -42,10 +42,10 @@ impl<'a> StatusQuestion<'a> {
         let entrances = entrances::all(self, &workloads);
         let not_served = entrances::not_served(self, &entrances, &alerts);
         alerts.extend(not_served);
+        alerts.extend(grants::unconfined(self));
         alerts.extend(open_ports::all(self));
 
-        let mut problems = causes::problems(self, alerts, &workloads, &entrances);
-        problems.extend(grants::unconfined(self));
+        let problems = causes::problems(self, alerts, &workloads, &entrances);
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());
         if !may_list_pods && !self.may_list_any_pods() {
             unchecked.push("applications were not checked, because you may not list their pods".to_owned());

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use copepod_access::{GrantExposure, PodGrant};
 use copepod_api::compose::networks::ENFORCED_LEVEL_LABEL;
-use copepod_problems::{AlertSeverity, FindingSubject, StatusProblem};
+use copepod_problems::{AlertRule, AlertSeverity, FindingSubject};
 
 use super::StatusQuestion;
+use crate::{open_alerts::OpenAlert, rules::Symptom};
+
+const UNCONFINED_ROLE: AlertRule = AlertRule { name: "UnconfinedRole", severity: AlertSeverity::Warning, wait: 0 };
 
 /// Returns one problem for each binding that the user may read.
-pub(super) fn unconfined(question: &StatusQuestion<'_>) -> Vec<StatusProblem> {
+pub(super) fn unconfined(question: &StatusQuestion<'_>) -> Vec<OpenAlert> {
     let mut found = BTreeMap::new();
     for grant in PodGrant::all(question.view).into_iter().filter(PodGrant::is_for_people) {
         let namespace = grant.binding.namespace();
@@ -27,17 +30,12 @@ pub(super) fn unconfined(question: &StatusQuestion<'_>) -> Vec<StatusProblem> {
             }
             _ => "delete the binding, and grant edit or admin in the application's namespace".to_owned(),
         };
-        found.entry(grant.binding.clone()).or_insert(StatusProblem {
-            name: "UnconfinedRole".to_owned(),
-            severity: AlertSeverity::Warning,
-            object: FindingSubject::of(binding),
-            message: format!("{} can become root on the nodes, because {exposure}", grant.subject()),
-            cure: format!("{fix}; if that access is intended, run `{}`", grant.command_to_allow()),
-            since: binding.meta.creation_timestamp.unwrap_or(question.now),
-            firing: false,
-            silenced: false,
-            related: Vec::new(),
-        });
+        let fix = format!("{fix}; if that access is intended, run `{}`", grant.command_to_allow());
+        let message = format!("{} can become root on the nodes, because {exposure}", grant.subject());
+
+        let symptom = Symptom::new(UNCONFINED_ROLE, FindingSubject::of(binding), message, &fix);
+        let since = binding.meta.creation_timestamp.unwrap_or(question.now);
+        found.entry(grant.binding.clone()).or_insert_with(|| OpenAlert::waiting(&symptom, since));
     }
     found.into_values().collect()
 }
