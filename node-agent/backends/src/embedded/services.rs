@@ -57,15 +57,21 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         let target = u16::try_from(port.port).ok().map(|number| (slice, number));
         targets.entry((&port.name, &port.protocol)).or_default().extend(target);
     }
+    let private_ports = private_ports(service, spec);
     let ports = spec.ports.iter().flatten().map(|port| {
         let named = port.name.as_deref().unwrap_or_default();
         let wire = port.protocol.as_deref().unwrap_or("TCP");
         let targets = targets.get(&(named, wire)).into_iter().flatten();
+        let number = u16::try_from(port.port).unwrap_or_default();
+        // A cloud's load balancer connects to the node port from a private address, on behalf of anybody.
+        let is_closed_to_balancer =
+            spec.type_.as_deref() == Some("LoadBalancer") && private_ports.contains(&(protocol(wire), number));
+        let node_port = port.node_port.filter(|_| !is_closed_to_balancer);
         ServicePort {
             name: named.to_owned(),
             protocol: protocol(wire),
-            port: u16::try_from(port.port).unwrap_or_default(),
-            node_port: port.node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0),
+            port: number,
+            node_port: node_port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0),
             endpoints: targets
                 .flat_map(|(slice, port)| endpoints(slice, *port))
                 .filter(|it| has_family(it.address))
@@ -93,7 +99,7 @@ pub fn convert_service(service: &v1::Service, slices: &[&EndpointSliceData], zon
         same_zone: zone.map(|zone| meant_for(zone, slices)).unwrap_or_default(),
         outer: outer(service, spec),
         withheld: BTreeMap::new(),
-        private_ports: private_ports(service, spec),
+        private_ports,
         has_other_proxy: has_other_proxy(service),
     })
 }
@@ -292,6 +298,19 @@ mod tests {
         assert_eq!(outer(json!({"type": "ClusterIP"})), "192.0.2.7 ");
         let of_others = json!({"loadBalancerSourceRanges": ["everybody"]});
         assert_eq!(outer(of_others), "192.0.2.7 , 198.51.100.7 0.0.0.0/32", "and not everybody");
+    }
+
+    #[test]
+    fn a_private_port_is_not_offered_to_a_clouds_load_balancer() {
+        let node_port = |kind: &str, scopes: &str| {
+            let mut service = balanced(json!({"type": kind, "ports": [{"port": 80, "nodePort": 30080}]}));
+            let annotations = json!({copepod_api::compose::port_scopes::PORT_SCOPES_ANNOTATION: scopes});
+            service["metadata"]["annotations"] = annotations;
+            converted(service).0.ports[0].node_port
+        };
+        assert_eq!(node_port("LoadBalancer", "private: 80/TCP"), None);
+        assert_eq!(node_port("LoadBalancer", "public: 80/TCP"), Some(30080));
+        assert_eq!(node_port("NodePort", "private: 80/TCP"), Some(30080));
     }
 
     #[test]
