@@ -41,7 +41,7 @@ fn read(revocations: &mut dyn Iterator<Item = &Arc<Object>>) -> Denied {
             if let Some(group) = user.strip_prefix(SUSPENDED_GROUP_PREFIX).filter(|_| is_suspension) {
                 denied.groups.insert(group.to_owned(), name.to_owned());
             }
-            // A user who is both revoked and suspended is told of the revocation.
+            // A user who is both revoked and suspended gets the message of the revocation.
             if !is_suspension || !denied.users.contains_key(user) {
                 denied.users.insert(user.to_owned(), name.to_owned());
             }
@@ -91,7 +91,7 @@ pub fn check_revocations(view: &View, user: &User) -> StatusResult<()> {
             shell_word(suspended)
         ),
         Some(None) => "this admin credential was revoked when the cluster was restored from a backup; get the new one \
-                       with `copepod install both --ssh USER@SERVER`, from admin.kubeconfig in a server's data \
+                       with `copepod install server --ssh USER@SERVER`, from admin.kubeconfig in a server's data \
                        directory, or with `copepod up` for a local cluster"
             .to_owned(),
     };

@@ -69,7 +69,7 @@ pub(super) fn restore(
     for (volume, id) in &backup.elsewhere {
         println!("                 {}: not in this backup; use --id {id}", volume.label());
     }
-    print_access(&itself.data_dir, &stopped.users);
+    print_access(&itself.data_dir, installs, &stopped.users);
     match purpose {
         RestorePurpose::Recovery => {
             stopped.schedules.iter().for_each(|name| println!("  last of all:   copepod backup resume {name}"));
@@ -119,10 +119,11 @@ fn print_recovery_steps(choice: &BackupChoice, has_data: bool) {
     }
 }
 
-fn print_access(data_dir: &Path, suspended: &[String]) {
+fn print_access(data_dir: &Path, has_agent: bool, suspended: &[String]) {
+    let role = if has_agent { "both" } else { "server" };
     println!("  access:        earlier admin kubeconfigs, invitations and join tokens are revoked; use");
     println!("                 {}, or on your laptop run", data_dir.join("admin.kubeconfig").display());
-    println!("                 `copepod install both --ssh USER@SERVER` (`copepod up` for a local cluster)");
+    println!("                 `copepod install {role} --ssh USER@SERVER` (`copepod up` for a local cluster)");
     if !suspended.is_empty() {
         println!("  suspended:     {}", plain(&suspended.join(", ")));
         println!("                 any of them may have been removed after the backup; check `copepod user list`,");

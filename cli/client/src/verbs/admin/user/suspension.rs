@@ -1,5 +1,7 @@
 //! `copepod user resume`, and what other commands need to know about users whom a restore has suspended.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use copepod_api::suspensions::{SUSPENDED_GROUP_PREFIX, suspensions};
 use copepod_api::transactions::{TxnAction, TxnObject};
@@ -27,7 +29,7 @@ pub async fn resume(client: &Client, args: ResumeArgs) -> CliResult {
     let (users, bindings) = (users(client).all().await?, bindings(client).await?);
     let user_of = |name: &str| users.iter().find(|user| user["metadata"]["name"] == name);
 
-    let mut suspended = suspensions(&revocations);
+    let suspended = suspensions(&revocations);
     for name in args.names.iter().filter(|name| !suspended.contains_key(name.as_str())) {
         revoke::check_not_revoked(&revocations, name)?;
         if user_of(name).is_none() && roles(&bindings, name, None) == "<none>" {
@@ -36,18 +38,23 @@ pub async fn resume(client: &Client, args: ResumeArgs) -> CliResult {
         }
         eprintln!("{name} is not suspended");
     }
-    suspended.retain(|name, _| args.all || args.names.iter().any(|wanted| wanted == name));
+    let (suspended, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        suspended.into_iter().partition(|(name, _)| args.all || args.names.iter().any(|wanted| wanted == name));
     if suspended.is_empty() {
         eprintln!("there is nobody to resume");
         return Ok(());
     }
 
     commit(client, suspended.values().map(|suspension| deletion(suspension)).collect(), "user resume").await?;
+    let group = others.into_keys().find(|name| name.starts_with(SUSPENDED_GROUP_PREFIX));
     for name in suspended.into_keys() {
         let user = user_of(name);
         println!("{}", plain(&format!("{name} resumed; roles: {}", roles(&bindings, name, user))));
         if user.is_some_and(|user| credentials(user).next().is_none()) {
             eprintln!("note: {name} has no token; to invite them again, run `copepod user invite {name}`");
+        }
+        if let Some(group) = group.filter(|_| user.is_none() && !name.starts_with(SUSPENDED_GROUP_PREFIX)) {
+            eprintln!("note: members of a suspended group, such as {}, are denied until it is resumed", plain(group));
         }
     }
     Ok(())
