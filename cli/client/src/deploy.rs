@@ -10,6 +10,7 @@ pub(crate) mod seed;
 pub mod send;
 
 use clap::Args;
+use copepod_api::json::{list_at, text_at};
 use copepod_project::{
     compose::variables::report::VariableReport,
     identity::{ProjectClues, ProjectIdentity, ProjectUse, identify},
@@ -20,7 +21,6 @@ use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::json;
 
 use crate::{
-    cluster::workloads::typed,
     connection::Client,
     error::{CliError, CliResult},
     manifests, os,
@@ -88,11 +88,11 @@ pub async fn deployer(client: &Client) -> CliResult<Option<Deployer>> {
     }
 
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let review: SelfSubjectReview = typed(&client.api::<SelfSubjectReview>(None).create(&review, false).await??)?;
-    let user = review.status.and_then(|status| status.user_info).unwrap_or_default();
+    let review = client.api::<SelfSubjectReview>(None).create(&review, false).await??;
+    let groups = list_at(&review, "status.userInfo.groups");
     Ok(Some(Deployer {
-        user: user.username.unwrap_or_default(),
-        is_shared: user.groups.iter().flatten().any(|group| group == copepod_identity::MASTERS_GROUP),
+        user: text_at(&review, "status.userInfo.username").to_owned(),
+        is_shared: groups.iter().any(|group| *group == copepod_identity::MASTERS_GROUP),
         is_ci_job: std::env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str())),
         host_name: os::host_name()?,
     }))
