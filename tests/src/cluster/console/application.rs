@@ -84,6 +84,9 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     assert!(!browser.text().contains("not-for-the-page"), "{}", browser.text());
     confirm(&browser, "this would be release 2", "Apply");
     until_live(2, "not-for-the-page");
+    let services =
+        "return document.querySelector('[aria-label=\"Change GREETING\"]')?.closest('tr').cells[2].textContent;";
+    cluster.until("the page shows who gets the variable", || browser.run(services) == json!("web"));
 
     browser.click(".title button", "Roll back");
     confirm(&browser, "this would be release 3", "Roll back");

@@ -13,7 +13,7 @@ services:
     image: IMAGE
     entrypoint: []
     command: sleep 3600
-    environment: [WORD]
+    environment: [WORD, WRITTEN=in-the-file]
     stop_grace_period: 0s
     post_start: [{command: [busybox, touch, "/dev/shm/${WORD}"]}]
     healthcheck: {test: [CMD, busybox, ls, "/dev/shm/${WORD}"], interval: 1s, retries: 1}
@@ -27,6 +27,15 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
     fs::write(&file, PROJECT.replace("IMAGE", BUSYBOX)).unwrap();
     fs::write(cluster.directory().join(".env"), "WORD=hunter2").unwrap();
     cluster.ok(&["apply", "-f", &file, "--wait"]);
+
+    fs::write(&file, PROJECT.replace("IMAGE", BUSYBOX).replace("in-the-file", "edited")).unwrap();
+    let plan = cluster.ok(&["plan", "-f", &file]);
+    for line in
+        ["- services.web.environment.WRITTEN: \"in-the-file\"", "+ services.web.environment.WRITTEN: \"edited\""]
+    {
+        assert!(plan.contains(line) && !plan.contains("hunter2"), "{plan}");
+    }
+    fs::write(&file, PROJECT.replace("IMAGE", BUSYBOX)).unwrap();
 
     let released = cluster.get(&["deployment/web"]);
     let apply_as_ci = ["--kubeconfig", &write_only_kubeconfig(&cluster), "apply", "-f", &file];
@@ -47,7 +56,7 @@ fn a_health_check_without_a_shell_keeps_its_secret_value() {
     cluster.until("the check passes", || cluster.get(&["deployment/web"])["status"]["readyReplicas"] == 1);
 
     let visible = cluster.kubectl("get deployments,pods,events,releases -o json");
-    assert!(!visible.contains("hunter2"), "{visible}");
+    assert!(!visible.contains("hunter2") && !visible.contains("in-the-file"), "{visible}");
 }
 
 /// Reads the Secret through a volume of another pod on the service's node.
