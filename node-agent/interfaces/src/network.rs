@@ -86,7 +86,7 @@ pub trait NetworkBackend: Send + Sync + 'static {
     async fn disconnect(&self, pod: &PodRef) -> Result<(), BackendError> {
         self.detach(pod).await
     }
-    /// Keeps the addresses and host ports of a pod that was attached by an earlier agent.
+    /// Keeps the addresses and host ports of a pod that was attached by an earlier agent, or by its runtime.
     async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError>;
     /// The addresses that `attach` has returned for a pod, also to an earlier agent. Empty if they are not known.
     fn addresses(&self, _pod: &PodRef) -> Vec<IpAddr> {

@@ -50,13 +50,17 @@ pub struct Service {
 }
 
 /// A service's membership in a Compose network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceNetwork {
     pub name: String,
     /// Whether the Compose file spells out the network's name, instead of deriving it from the project's.
     pub is_explicit: bool,
     /// When the service was created, in seconds since 1970. The oldest member keeps a contested name.
     pub created: i64,
+    /// The Compose project of the service.
+    pub project: String,
+    /// Whether that project is isolated.
+    pub is_isolated: bool,
 }
 
 impl Service {

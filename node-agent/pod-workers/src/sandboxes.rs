@@ -128,7 +128,10 @@ impl PodSandboxes {
                 let addresses = self.network.attach(&wanted, &netns).await.map_err(|error| error.0)?;
                 addresses.iter().map(ToString::to_string).collect()
             }
-            SandboxNetwork::Given(addresses) => addresses.iter().map(ToString::to_string).collect(),
+            SandboxNetwork::Given(addresses) => {
+                self.network.adopt(&wanted, &addresses).await.map_err(|error| error.0)?;
+                addresses.iter().map(ToString::to_string).collect()
+            }
             SandboxNetwork::Machine => self.node.host_ips.clone(),
         };
         etc_files::write(&self.node, pod, &ips, &wanted.resolv_conf)

@@ -8,7 +8,7 @@ mod tests;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -51,6 +51,8 @@ pub struct DataPathCompiler {
     external_address: Option<IpAddr>,
     /// The state that everything below follows from.
     cluster: ClusterNetworkState,
+    /// `update` has been called. Until then, the kernel keeps the rules of the previous agent.
+    has_cluster: bool,
     /// The keys of slices, by the key of their service.
     slices: BTreeSet<(String, String)>,
     services: BTreeMap<Arc<str>, Arc<Service>>,
@@ -75,7 +77,7 @@ pub struct DataPathCompiler {
 impl DataPathCompiler {
     pub fn new(node: String, layout: NetworkLayout, api_port: Option<u16>) -> DataPathCompiler {
         let (cluster, slices, services, health_checks, announced, gateway) = Default::default();
-        let policies = PolicyCompiler::new(node.clone(), layout.added.ipv6_pods);
+        let policies = PolicyCompiler::new(node.clone(), layout.clone());
         let costs = NamespaceCosts::new(SERVICE_ENTRIES);
         let mut frontends = Frontends::default();
         frontends.set_machines(Machines::of(&cluster, api_port));
@@ -85,6 +87,7 @@ impl DataPathCompiler {
             api_port,
             external_address: None,
             cluster,
+            has_cluster: false,
             slices,
             services,
             health_checks,
@@ -125,18 +128,20 @@ impl DataPathCompiler {
     }
 
     /// Follows a pod that was attached here, or detached.
-    pub fn set_attached(&mut self, address: Ipv4Addr, pod: Option<PolicyPod>) -> DataPathChanges {
+    pub fn set_attached(&mut self, addresses: &[IpAddr], pod: Option<PolicyPod>) -> DataPathChanges {
         let mut changes = DataPathChanges::default();
-        let addresses = self.layout.pod_addresses(address);
-        for address in &addresses {
+        for address in addresses {
             self.policies
-                .set_attached(*address, pod.clone().map(|pod| PolicyPod { addresses: addresses.clone(), ..pod }));
+                .set_attached(*address, pod.clone().map(|pod| PolicyPod { addresses: addresses.to_vec(), ..pod }));
         }
-        self.policies.update(&self.cluster, &self.cluster, &mut changes);
+        if self.has_cluster {
+            self.policies.update(&self.cluster, &self.cluster, &mut changes);
+        }
         changes
     }
 
     pub fn update(&mut self, now: &ClusterNetworkState) -> DataPathChanges {
+        self.has_cluster = true;
         let before = std::mem::replace(&mut self.cluster, now.clone());
         let mut due: BTreeSet<Arc<str>> =
             changed(&before.services, &now.services).map(|(key, ..)| key.into()).collect();

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -10,7 +10,7 @@ use std::{
 
 use copepod_api::{
     cidr::{AddedRanges, IpNet},
-    compose,
+    compose::{self, isolation},
     json::set_field,
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
     service_cidrs,
@@ -44,6 +44,10 @@ use super::{
     services::protocol,
     uplink_policy::UplinkSettings,
 };
+
+/// How long a pod of an isolated project waits for the first rules of a new agent, and how often it checks.
+const FIRST_RULES_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_RULES_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A periodic repair finds what the kernel does not report, such as a chain that a firewall has removed. To look for that
 /// costs as much as there are nodes, so the next look waits this many times as long as the last one took, within limits.
@@ -95,7 +99,7 @@ struct Known {
     /// The cluster has other ranges than `added`, so a new pod might lack an address.
     is_outdated: bool,
     /// The addresses of attached pods, by uid.
-    pods: BTreeMap<String, Ipv4Addr>,
+    pods: BTreeMap<String, Vec<IpAddr>>,
     /// The attached pods that have host ports, by uid.
     host_port_pods: BTreeMap<String, Arc<Pod>>,
     /// The private addresses of the machine at the last repair.
@@ -275,11 +279,40 @@ impl EmbeddedNetworkBackend {
     }
 
     /// Applies the policies that select a pod before anything runs in it.
-    async fn isolate_pod(&self, pod: &PodNetworkRequest, address: Ipv4Addr) -> Result<(), BackendError> {
+    async fn isolate_pod(&self, pod: &PodNetworkRequest, addresses: Vec<IpAddr>) -> Result<(), BackendError> {
         let mut known = self.known.lock().await;
-        known.pods.insert(pod.pod.uid.clone(), address);
-        let changes = known.compiler.set_attached(address, Some(PolicyPod::of(&pod.object)));
+        let changes = known.compiler.set_attached(&addresses, Some(PolicyPod::of(&pod.object)));
+        let previous = known.pods.insert(pod.pod.uid.clone(), addresses);
+        if known.has_cluster {
+            self.node.change(changes).await.map_err(failure)?;
+        }
+
+        // A CRI runtime gives each sandbox of a pod new addresses.
+        self.release_addresses(&mut known, previous).await
+    }
+
+    /// Ends the isolation of addresses, unless a pod has got them meanwhile.
+    async fn release_addresses(&self, known: &mut Known, addresses: Option<Vec<IpAddr>>) -> Result<(), BackendError> {
+        let mut unused = addresses.unwrap_or_default();
+        unused.retain(|address| known.pods.values().all(|other| !other.contains(address)));
+        if unused.is_empty() {
+            return Ok(());
+        }
+
+        let changes = known.compiler.set_attached(&unused, None);
         if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
+    }
+
+    /// Waits until the kernel follows this agent's rules. After a reboot, it has no others.
+    async fn await_first_rules(&self) -> Result<(), BackendError> {
+        let deadline = Instant::now() + FIRST_RULES_TIMEOUT;
+        while !self.known.lock().await.has_cluster {
+            if Instant::now() > deadline {
+                return Err(BackendError("the node has yet to apply the rules that isolate the pod".to_owned()));
+            }
+            tokio::time::sleep(FIRST_RULES_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Sets the routes to other nodes if they have changed, and repairs the kernel's state if that is due.
@@ -380,6 +413,9 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         if self.known.lock().await.is_outdated {
             return Err(BackendError("the node has yet to take up the changed ServiceCIDRs".to_owned()));
         }
+        if pod.object.metadata.labels.as_ref().is_some_and(isolation::is_isolated) {
+            self.await_first_rules().await?;
+        }
         let link = match self.permitted_link(pod, self.layout.is_dual_stack()).await {
             (link, None) => link,
             (_, Some(message)) => return Err(BackendError(message)),
@@ -387,7 +423,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         self.check_host_ports(pod).await?;
         let address = self.node.attach(&link, netns).await.map_err(failure)?;
         self.track_port_scopes(pod).await?;
-        self.isolate_pod(pod, address).await?;
+        self.isolate_pod(pod, self.layout.pod_addresses(address)).await?;
         if is_of_compose(&pod.object) {
             copepod_network::add_docker_resolver(netns, self.layout.dns).await.map_err(failure)?;
         }
@@ -395,18 +431,14 @@ impl NetworkBackend for EmbeddedNetworkBackend {
     }
 
     async fn detach(&self, pod: &PodRef) -> Result<(), BackendError> {
-        if !self.connects_pods {
-            return Ok(());
+        if self.connects_pods {
+            self.node.detach(&pod.uid).await.map_err(failure)?;
         }
-        self.node.detach(&pod.uid).await.map_err(failure)?;
         let mut known = self.known.lock().await;
         known.pod_warnings.remove(&pod.uid);
         known.host_port_pods.remove(&pod.uid);
-        // Another pod may have got the address meanwhile.
-        let address = known.pods.remove(&pod.uid).filter(|address| known.pods.values().all(|other| other != address));
-        let Some(address) = address else { return Ok(()) };
-        let changes = known.compiler.set_attached(address, None);
-        if known.has_cluster { self.node.change(changes).await.map_err(failure) } else { Ok(()) }
+        let addresses = known.pods.remove(&pod.uid);
+        self.release_addresses(&mut known, addresses).await
     }
 
     async fn disconnect(&self, pod: &PodRef) -> Result<(), BackendError> {
@@ -427,9 +459,9 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                 }
                 self.node.adopt(&link, *address).await.map_err(failure)?;
                 self.track_port_scopes(pod).await?;
-                self.isolate_pod(pod, *address).await
+                self.isolate_pod(pod, self.layout.pod_addresses(*address)).await
             }
-            _ => Ok(()),
+            _ => self.isolate_pod(pod, addresses.to_vec()).await,
         }
     }
 
@@ -623,9 +655,11 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
             is_private: false,
         })
     });
+    let labels = pod.object.metadata.labels.as_ref();
+    let networks = isolation::networks_of(labels.into_iter().flatten().map(|(key, _)| key.as_str()));
     let search = DnsSearchPath::of(&pod.resolv_conf)
         .with_bare_names(is_of_compose(&pod.object))
-        .with_networks(compose_networks(&pod.object));
+        .with_networks(networks.map(str::to_owned).collect(), labels.and_then(isolation::project_of).unwrap_or_default());
     let settings = PodNetworkSettings { host_ports: host_ports.collect(), search, has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
 }
@@ -633,12 +667,6 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
 fn node_addresses(peers: &PodCidrRoutes) -> BTreeSet<IpAddr> {
     let published = peers.mesh.values().flat_map(|node| node.addresses());
     peers.others.values().map(|address| IpAddr::V4(*address)).chain(published).collect()
-}
-
-fn compose_networks(pod: &Pod) -> Vec<String> {
-    let labels = pod.metadata.labels.iter().flatten();
-    let networks = labels.filter_map(|(key, _)| key.strip_prefix(compose::networks::NETWORK_LABEL_PREFIX));
-    networks.take(compose::networks::NETWORKS_MAX).map(str::to_owned).collect()
 }
 
 fn is_of_compose(pod: &Pod) -> bool {

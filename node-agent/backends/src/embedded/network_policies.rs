@@ -3,8 +3,11 @@
 //! The rules of a pod follow from the pod and the policies of its namespace. They name sets of peers, whose members
 //! `peer_sets` keeps. So a pod that changes elsewhere touches no rule, and a pod that starts here no other pod.
 //! A policy is compiled once for all pods that give its named ports the same numbers.
+//!
+//! The pods of isolated Compose projects also get the rules of `projects`.
 
 mod peer_sets;
+mod projects;
 mod rehearsal;
 mod rules;
 #[cfg(test)]
@@ -17,14 +20,15 @@ use std::{
 };
 
 use copepod_api::{
-    cidr::Ipv6PodRange,
+    compose::isolation::{is_isolated, networks_of, project_of},
     network_limits::{POLICY_LIMITS, policy_cost},
 };
 use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
-use copepod_network::{DataPathChanges, PodIsolation, PolicyRules};
+use copepod_network::{DataPathChanges, NetworkLayout, PodIsolation, PolicyPeers, PolicyRules};
 
 use self::{
     peer_sets::{PeerQuery, PeerSets},
+    projects::DefaultRule,
     rehearsal::RehearsalBoundary,
     rules::PolicyScope,
 };
@@ -35,6 +39,8 @@ pub struct PolicyCompiler {
     /// Pods that were attached here, by address. A pod is attached before the cluster knows its address, and its
     /// policies must apply from then on.
     attached: BTreeMap<IpAddr, Arc<PolicyPod>>,
+    /// Those of them that the cluster does not list yet. They count as peers, so that they reach this node's pods at once.
+    unlisted: BTreeMap<IpAddr, Arc<PolicyPod>>,
     /// Addresses whose pods were attached or detached since the last update.
     touched: BTreeSet<IpAddr>,
     isolated: BTreeMap<IpAddr, (PodIsolation, Vec<Arc<Compiled>>)>,
@@ -42,15 +48,16 @@ pub struct PolicyCompiler {
     policies: BTreeMap<Arc<str>, Policy>,
     costs: [NamespaceCosts; 2],
     peers: PeerSets,
-    ipv6_pods: Option<Ipv6PodRange>,
+    defaults: BTreeMap<DefaultRule, Weak<Compiled>>,
+    layout: NetworkLayout,
     /// The limit of all egress, if the cluster is a rehearsal.
     boundary: Option<RehearsalBoundary>,
 }
 
 struct Policy {
     scope: PolicyScope,
-    /// By whether they are for ingress, and by the named ports of the pods that use them.
-    compiled: BTreeMap<(bool, NamedPorts), Weak<Compiled>>,
+    /// By whether they are for ingress, whether they are narrowed, and the named ports of the pods that use them.
+    compiled: BTreeMap<(bool, bool, NamedPorts), Weak<Compiled>>,
 }
 
 /// Names, protocols and numbers.
@@ -63,10 +70,10 @@ struct Compiled {
 }
 
 impl PolicyCompiler {
-    pub fn new(node: String, ipv6_pods: Option<Ipv6PodRange>) -> PolicyCompiler {
-        let (attached, touched, isolated, policies, peers) = Default::default();
+    pub fn new(node: String, layout: NetworkLayout) -> PolicyCompiler {
+        let (attached, unlisted, touched, isolated, policies, peers, defaults) = Default::default();
         let costs = POLICY_LIMITS.map(NamespaceCosts::new);
-        PolicyCompiler { node, attached, touched, isolated, policies, costs, peers, ipv6_pods, boundary: None }
+        PolicyCompiler { node, attached, unlisted, touched, isolated, policies, costs, peers, defaults, layout, boundary: None }
     }
 
     /// The policies beyond a limit that select pods of this node, and why.
@@ -84,7 +91,7 @@ impl PolicyCompiler {
         PolicyCompiler {
             attached: self.attached.clone(),
             touched,
-            ..PolicyCompiler::new(self.node.clone(), self.ipv6_pods)
+            ..PolicyCompiler::new(self.node.clone(), self.layout.clone())
         }
     }
 
@@ -97,7 +104,7 @@ impl PolicyCompiler {
     }
 
     pub fn update(&mut self, before: &ClusterNetworkState, now: &ClusterNetworkState, changes: &mut DataPathChanges) {
-        let has_other_ports = self.peers.update(before, now, changes);
+        let has_other_ports = self.peers.update(before, now, &self.layout, changes);
         let mut due = std::mem::take(&mut self.touched);
         let none = BTreeSet::new();
         let [old, listed] =
@@ -106,7 +113,7 @@ impl PolicyCompiler {
             due.extend(old.symmetric_difference(listed).flat_map(|pod| &pod.addresses));
         }
 
-        let boundary = RehearsalBoundary::of(now, self.ipv6_pods);
+        let boundary = RehearsalBoundary::of(now, self.layout.added.ipv6_pods);
         if boundary != self.boundary {
             self.boundary = boundary;
             self.policies.values_mut().for_each(|policy| policy.compiled.clear());
@@ -164,11 +171,17 @@ impl PolicyCompiler {
     ) -> Vec<(bool, Arc<Compiled>)> {
         let prefix: Arc<str> = format!("{}/", pod.namespace).into();
         let policies = self.policies.range_mut(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
+        let project = project_of(&pod.labels).filter(|_| is_isolated(&pod.labels));
         let mut all = Vec::new();
+        let mut has_narrowed = false;
         for (key, Policy { scope, compiled }) in policies.filter(|(_, own)| own.scope.pods.matches(&pod.labels)) {
             for &is_ingress in &scope.directions {
                 let named = pod.ports.iter().filter(|(name, ..)| is_ingress && scope.ingress_port_names.contains(name));
-                let variant = (is_ingress, named.cloned().collect());
+                // A generated policy opens sites and published ports to everybody, also if a rollback has restored it.
+                let is_narrowed = is_ingress && scope.is_generated && project.is_some();
+                has_narrowed |= is_narrowed;
+
+                let variant = (is_ingress, is_narrowed, named.cloned().collect());
                 let own = compiled.get(&variant).and_then(Weak::upgrade).unwrap_or_else(|| {
                     let fits = self.costs.iter().all(|costs| !costs.excess().contains_key(key));
                     let spec = cluster.policies.get(&**key).and_then(|policy| policy.spec.as_ref()).filter(|_| fits);
@@ -179,6 +192,9 @@ impl PolicyCompiler {
                     };
                     let mut allowed =
                         spec.map(|spec| rules::allowed(spec, is_ingress, pod, &mut sets)).unwrap_or_default();
+                    for open in allowed.iter_mut().filter(|it| is_narrowed && it.peers == [PolicyPeers::Everybody]) {
+                        open.peers = projects::namespace_peers(&pod.namespace, &self.layout, &mut sets);
+                    }
                     if !is_ingress && let Some(boundary) = &self.boundary {
                         allowed = boundary.confine(&allowed);
                     }
@@ -192,7 +208,39 @@ impl PolicyCompiler {
                 all.push((is_ingress, own));
             }
         }
+
+        let Some(project) = project else { return all };
+        let has_policy = all.iter().any(|(is_ingress, _)| *is_ingress);
+        let mut defaults = Vec::from_iter((!has_policy).then(|| DefaultRule::Namespace(pod.namespace.clone())));
+        if !has_policy || has_narrowed {
+            let networks = networks_of(pod.labels.keys().map(String::as_str));
+            defaults.extend(networks.map(|it| DefaultRule::Network { network: it.into(), project: project.into() }));
+        }
+        all.extend(defaults.into_iter().map(|rule| (true, self.compile_default(rule, cluster, changes))));
         all
+    }
+
+    fn compile_default(
+        &mut self,
+        rule: DefaultRule,
+        cluster: &ClusterNetworkState,
+        changes: &mut DataPathChanges,
+    ) -> Arc<Compiled> {
+        if let Some(compiled) = self.defaults.get(&rule).and_then(Weak::upgrade) {
+            return compiled;
+        }
+
+        let mut queries = Vec::new();
+        let allowed = rule.allowed(&self.layout, &mut |query: &PeerQuery| {
+            queries.push(query.clone());
+            self.peers.acquire(query, cluster, changes)
+        });
+        let rules = Arc::new(PolicyRules::new("compose".into(), true, allowed));
+        let compiled = Arc::new(Compiled { rules, queries });
+
+        self.defaults.retain(|_, other| other.strong_count() > 0);
+        self.defaults.insert(rule, Arc::downgrade(&compiled));
+        compiled
     }
 
     fn isolate(
@@ -205,10 +253,22 @@ impl PolicyCompiler {
         let mut pods: Vec<Arc<PolicyPod>> =
             listed.iter().filter(|pod| pod.addresses.contains(&address)).cloned().collect();
         // The cluster has the newer labels of a pod, but may still list the one that had its address before.
-        if let Some(attached) = self.attached.get(&address) {
+        let attached = self.attached.get(&address).cloned();
+        if let Some(attached) = &attached {
             pods.retain(|pod| (&pod.namespace, &pod.name) == (&attached.namespace, &attached.name));
-            pods.extend(pods.is_empty().then(|| attached.clone()));
         }
+        let unlisted = attached.filter(|_| pods.is_empty());
+        pods.extend(unlisted.clone());
+
+        let previous = self.unlisted.remove(&address);
+        if let Some(pod) = unlisted {
+            self.peers.count(&pod, true, cluster, changes);
+            self.unlisted.insert(address, pod);
+        }
+        if let Some(pod) = previous {
+            self.peers.count(&pod, false, cluster, changes);
+        }
+
         let (mut isolation, mut used) = (PodIsolation::default(), Vec::new());
         for (is_ingress, compiled) in pods.iter().flat_map(|pod| self.policies_of(pod, cluster, changes)) {
             let direction = if is_ingress { &mut isolation.ingress } else { &mut isolation.egress };

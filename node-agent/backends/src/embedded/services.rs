@@ -9,6 +9,7 @@ use std::{
 use copepod_api::cidr::{self, IpNet};
 use copepod_api::compose::{
     ALL_PORTS_ANNOTATION, NAMES_ANNOTATION,
+    isolation::{is_isolated, project_of},
     networks::{JOINED_NETWORKS_ANNOTATION, NetworkMembership, NetworkOrigin},
     port_scopes::{PortScope, PortScopes},
 };
@@ -150,10 +151,12 @@ fn aliases(service: &v1::Service) -> Vec<String> {
 fn networks(service: &v1::Service) -> Vec<ServiceNetwork> {
     let joined = service.metadata.annotations.as_ref().and_then(|all| all.get(JOINED_NETWORKS_ANNOTATION));
     let created = service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+    let project = service.metadata.labels.as_ref().and_then(project_of).unwrap_or_default();
+    let is_isolated = service.metadata.annotations.as_ref().is_some_and(is_isolated);
 
     let memberships = joined.into_iter().flat_map(|joined| NetworkMembership::parse_list(joined));
     memberships
-        .map(|it| ServiceNetwork { name: it.network, is_explicit: it.origin != NetworkOrigin::Project, created })
+        .map(|it| ServiceNetwork { name: it.network, is_explicit: it.origin != NetworkOrigin::Project, created, project: project.to_owned(), is_isolated })
         .collect()
 }
 

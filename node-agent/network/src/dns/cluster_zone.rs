@@ -47,6 +47,10 @@ enum ZoneRecord {
         created: i64,
         target: String,
         is_explicit: bool,
+        #[serde(default)]
+        project: String,
+        #[serde(default)]
+        is_isolated: bool,
     },
 }
 
@@ -130,7 +134,10 @@ impl ClusterZone {
     /// domain of the pod's namespace.
     ///
     /// One side must have named the network explicitly. Otherwise a project's staging copy would find production.
-    pub fn find_member(&self, label: &str, networks: &[String], home: &str) -> Option<&str> {
+    /// A copy of the pod's own project is no member once either is isolated.
+    pub fn find_member(&self, label: &str, networks: &[String], own_project: &str, home: &str) -> Option<&str> {
+        let is_isolated_here = self.records.contains_key(&(isolated_key(own_project, home), ZoneRecord::Empty));
+
         let mut members = Vec::new();
         for network in networks {
             let is_named_here = self.records.contains_key(&(explicit_key(network, home), ZoneRecord::Empty));
@@ -138,7 +145,9 @@ impl ClusterZone {
             let from = self.records.range((key.clone(), ZoneRecord::Empty)..).map(|(record, _)| record);
 
             members.extend(from.take_while(|(own, _)| *own == key).find_map(|(_, record)| match record {
-                ZoneRecord::Member { created, target, is_explicit } if *is_explicit || is_named_here => {
+                ZoneRecord::Member { project, is_isolated, .. }
+                    if project == own_project && (*is_isolated || is_isolated_here) => None,
+                ZoneRecord::Member { created, target, is_explicit, .. } if *is_explicit || is_named_here => {
                     Some((*created, target.as_str()))
                 }
                 _ => None,
@@ -240,9 +249,17 @@ fn memberships(service: &Service, domain: &str) -> Records {
         if network.is_explicit {
             records.push((explicit_key(&network.name, &home), ZoneRecord::Empty));
         }
+        if network.is_isolated {
+            records.push((isolated_key(&network.project, &home), ZoneRecord::Empty));
+        }
 
-        let target = format!("{}.{home}", service.name);
-        let member = ZoneRecord::Member { created: network.created, target, is_explicit: network.is_explicit };
+        let member = ZoneRecord::Member {
+            created: network.created,
+            target: format!("{}.{home}", service.name),
+            is_explicit: network.is_explicit,
+            project: network.project.clone(),
+            is_isolated: network.is_isolated,
+        };
         for name in service.aliases.iter().chain([&service.name]).map(|name| name.to_lowercase()) {
             if !name.contains('.') && name != "localhost" {
                 records.push((member_key(&name, &network.name), member.clone()));
@@ -260,6 +277,11 @@ fn member_key(label: &str, network: &str) -> String {
 /// Returns the key which records that a namespace names a network explicitly.
 fn explicit_key(network: &str, home: &str) -> String {
     format!("{home}@{network}@explicit")
+}
+
+/// Returns the key which records that a project of a namespace is isolated.
+fn isolated_key(project: &str, home: &str) -> String {
+    format!("{home}@{project}@isolated")
 }
 
 /// Names that contain their address: `10-244-0-2.default.pod.cluster.local`. It is not checked whether such a pod

@@ -32,6 +32,9 @@ pub struct DnsSearchPath {
     /// The Compose networks that the pod is in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     networks: Vec<String>,
+    /// Its Compose project.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    project: String,
 }
 
 impl DnsSearchPath {
@@ -58,8 +61,8 @@ impl DnsSearchPath {
         DnsSearchPath { has_bare_names, ..self }
     }
 
-    pub fn with_networks(self, networks: Vec<String>) -> DnsSearchPath {
-        DnsSearchPath { networks, ..self }
+    pub fn with_networks(self, networks: Vec<String>, project: &str) -> DnsSearchPath {
+        DnsSearchPath { networks, project: project.to_owned(), ..self }
     }
 
     /// Returns the service of another namespace that a name stands for in the pod's Compose networks, unless the pod's
@@ -73,7 +76,7 @@ impl DnsSearchPath {
             return None;
         }
 
-        zone.find_member(label, &self.networks, home)
+        zone.find_member(label, &self.networks, &self.project, home)
     }
 
     /// The name in the pod's namespace that a name without a suffix may stand for.

@@ -14,8 +14,9 @@ use crate::{
     netfilter::{
         elements::{DynamicRuleset, ElementValue, KeyPart, name_by_content},
         expressions::{
+            NftCompare::NotEqual,
             NftRule, NftVerdict,
-            PacketField::{self, Destination, Port, Source},
+            PacketField::{self, Destination, OriginalDestination, Port, Source},
         },
         intervals::without,
     },
@@ -99,6 +100,10 @@ pub struct AllowedTraffic {
 pub enum PolicyPeers {
     Everybody,
     Pods(PeerSetName),
+    /// Whoever has connected to an address that NAT translates, other than a cluster IP. Only for ingress.
+    ViaPublishedPort {
+        cluster_ips: Vec<IpNet>,
+    },
     /// `except` is of the same family.
     Block {
         range: IpNet,
@@ -156,6 +161,11 @@ fn compile(family: IpFamily, peer: PacketField, allowed: &[AllowedTraffic]) -> (
                     let name = pods.in_kernel();
                     with_peers.push(NftRule::new(family).in_set(&[peer], &name));
                     ruleset.sets.insert(name, BTreeSet::new());
+                }
+                PolicyPeers::ViaPublishedPort { cluster_ips } => {
+                    let own = cluster_ips.iter().filter(|range| family.has(range.addr()));
+                    let outside = |rule: NftRule, range: &IpNet| rule.within(OriginalDestination, NotEqual, *range);
+                    with_peers.push(own.fold(NftRule::new(family).ct_dnat(), outside));
                 }
                 PolicyPeers::Block { range, except } if family.has(range.addr()) => {
                     blocks.extend(without(*range, except))

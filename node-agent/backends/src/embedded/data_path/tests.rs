@@ -1,5 +1,7 @@
 //! Seeded histories of a cluster: the sum of the changes is what would be made from scratch.
 
+use std::net::Ipv4Addr;
+
 use copepod_api::address_pools::ANNOUNCED_BY;
 use copepod_interfaces::{SharedObjects, SliceEndpoint};
 use copepod_routes::{BackendTarget, RouteEntry, VirtualHost};
@@ -137,7 +139,7 @@ fn the_changes_of_any_history_add_up_to_the_state_that_is_made_from_scratch() {
             if history.dice.random_bool(0.2) {
                 let address = history.address();
                 let pod = Some(history.pod(address)).filter(|_| history.dice.random());
-                add(&mut sum, compiler.set_attached(address, pod));
+                add(&mut sum, compiler.set_attached(&[address.into()], pod));
             }
             let (fresh, whole) = compiler.rebuilt();
             assert_eq!(sum, whole, "seed {seed}, step {step}");
@@ -187,5 +189,5 @@ fn among_thousands_a_change_concerns_what_it_names() {
     assert_eq!(sizes(compiler.update(&history.cluster)), [2, 0, 1]);
     let attached =
         PolicyPod { namespace: "a".into(), addresses: vec![5000_u32.to_be_bytes().into()], ..PolicyPod::default() };
-    assert_eq!(sizes(compiler.set_attached(5000.into(), Some(attached))), [0, 1, 0]);
+    assert_eq!(sizes(compiler.set_attached(&[Ipv4Addr::from(5000).into()], Some(attached))), [0, 1, 0]);
 }

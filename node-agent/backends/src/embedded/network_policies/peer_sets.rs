@@ -6,9 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::selector::LabelSelector;
+use copepod_api::{compose::{isolation::shares_network, networks::may_join_network}, selector::LabelSelector};
 use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
-use copepod_network::{DataPathChanges, PeerSetName};
+use copepod_network::{DataPathChanges, NetworkLayout, PeerSetName};
 
 type Labels = BTreeMap<String, String>;
 
@@ -25,7 +25,13 @@ pub struct PeerQuery {
 pub enum PeerNamespaces {
     Named(String),
     Selected(LabelSelector),
+    /// Those that may join a Compose network. Only their pods that share it with this project count.
+    Sharing { network: String, project: String },
 }
+
+/// Each other node counts as a pod of this namespace, with the address of its pod range from which it sends through
+/// the tunnel or WireGuard. No policy can select this namespace, because it does not exist.
+pub const NODES_NAMESPACE: &str = "@nodes";
 
 /// The number under which the pods of a query without a named port are.
 const ANY_PORT: u16 = 0;
@@ -51,6 +57,7 @@ impl PeerQuery {
         let namespaces = match &self.namespaces {
             PeerNamespaces::Named(name) => name.clone(),
             PeerNamespaces::Selected(selector) => format!("({selector})"),
+            PeerNamespaces::Sharing { network, project } => format!("[{network},{project}]"),
         };
         let port = self.named_port.as_ref().map(|(name, protocol)| format!("{name}/{protocol}"));
         format!("{namespaces};{};{}", self.pods, port.unwrap_or_default())
@@ -61,6 +68,7 @@ impl PeerQuery {
         match &self.namespaces {
             PeerNamespaces::Named(own) => own == name,
             PeerNamespaces::Selected(selector) => labels.is_some_and(|labels| selector.matches(labels)),
+            PeerNamespaces::Sharing { network, .. } => labels.is_some_and(|labels| may_join_network(labels, network)),
         }
     }
 
@@ -73,6 +81,11 @@ impl PeerSet {
     /// Adds or removes a pod of one of its namespaces, if it is selected.
     fn count(&mut self, pod: &PolicyPod, is_added: bool, changes: &mut DataPathChanges) {
         if !self.query.pods.matches(&pod.labels) {
+            return;
+        }
+        if let PeerNamespaces::Sharing { network, project } = &self.query.namespaces
+            && !shares_network(&pod.labels, network, project)
+        {
             return;
         }
         let ports = match &self.query.named_port {
@@ -99,6 +112,7 @@ impl PeerSets {
         &mut self,
         before: &ClusterNetworkState,
         now: &ClusterNetworkState,
+        layout: &NetworkLayout,
         changes: &mut DataPathChanges,
     ) -> bool {
         let ports = self.numbers_of_named_ports();
@@ -115,6 +129,15 @@ impl PeerSets {
             new.difference(old).for_each(|pod| self.count(pod, true, now, changes));
             old.difference(new).for_each(|pod| self.count(pod, false, now, changes));
         }
+        if before.peers.others != now.peers.others {
+            for (own, other, is_added) in [(now, before, true), (before, now, false)] {
+                for range in own.peers.others.keys().filter(|range| !other.peers.others.contains_key(*range)) {
+                    let addresses = layout.pod_addresses(range.network());
+                    let node = PolicyPod { namespace: NODES_NAMESPACE.to_owned(), addresses, ..PolicyPod::default() };
+                    self.count(&Arc::new(node), is_added, now, changes);
+                }
+            }
+        }
         ports != self.numbers_of_named_ports()
     }
 
@@ -123,7 +146,8 @@ impl PeerSets {
         named.map(|set| set.members.keys().copied().collect()).collect()
     }
 
-    fn count(
+    /// Adds or removes a pod of the cluster.
+    pub fn count(
         &mut self,
         pod: &Arc<PolicyPod>,
         is_added: bool,

@@ -82,7 +82,7 @@ fn blocks_within(peers: &[PolicyPeers], bounds: IpNet) -> Vec<PolicyPeers> {
             let except = except.iter().copied().filter(|except| range.contains(except)).collect();
             Some(PolicyPeers::Block { range, except })
         }
-        PolicyPeers::Block { .. } | PolicyPeers::Pods(_) => None,
+        PolicyPeers::Block { .. } | PolicyPeers::Pods(_) | PolicyPeers::ViaPublishedPort { .. } => None,
     });
     blocks.collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{CollectMap, cidr, selector::LabelSelector};
+use copepod_api::{CollectMap, cidr, compose::isolation::project_of, selector::LabelSelector};
 use copepod_interfaces::PolicyPod;
 use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts};
 use k8s_openapi::{
@@ -16,7 +16,7 @@ use crate::embedded::services::protocol;
 const ALL_PORTS: (u16, u16) = (0, u16::MAX);
 
 /// Finds the sets of a query, each with the number of its named port.
-type FindSets<'a> = dyn FnMut(&PeerQuery) -> Vec<(PeerSetName, u16)> + 'a;
+pub type FindSets<'a> = dyn FnMut(&PeerQuery) -> Vec<(PeerSetName, u16)> + 'a;
 
 pub struct PolicyScope {
     pub pods: LabelSelector,
@@ -24,6 +24,8 @@ pub struct PolicyScope {
     pub directions: Vec<bool>,
     pub ingress_port_names: BTreeSet<String>,
     pub names_egress_ports: bool,
+    /// It was made from the `networks` of a Compose file.
+    pub is_generated: bool,
 }
 
 impl PolicyScope {
@@ -38,6 +40,7 @@ impl PolicyScope {
             directions: ingress.into_iter().chain(egress).collect(),
             ingress_port_names: spec.ingress.iter().flatten().flat_map(|rule| names(&rule.ports)).cloned().collect(),
             names_egress_ports: spec.egress.iter().flatten().any(|rule| names(&rule.ports).next().is_some()),
+            is_generated: policy.metadata.labels.as_ref().and_then(project_of).is_some(),
         })
     }
 }

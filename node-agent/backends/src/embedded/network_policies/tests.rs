@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{rules::selector, *};
 
 fn policies(cluster: &ClusterNetworkState, attached: &[PolicyPod]) -> DataPathChanges {
-    let (mut compiler, mut changes) = (PolicyCompiler::new("here".into(), None), DataPathChanges::default());
+    let (mut compiler, mut changes) = (PolicyCompiler::new("here".into(), NetworkLayout::default()), DataPathChanges::default());
     attached.iter().for_each(|pod| compiler.set_attached(pod.addresses[0], Some(pod.clone())));
     compiler.update(&ClusterNetworkState::default(), cluster, &mut changes);
     changes
@@ -67,6 +67,7 @@ fn allowed(spec: Value) -> String {
 fn said(peers: &PolicyPeers, allowance: &AllowedTraffic, made: &DataPathChanges) -> String {
     let peers = match peers {
         PolicyPeers::Everybody => "all".to_owned(),
+        PolicyPeers::ViaPublishedPort { .. } => "published".to_owned(),
         PolicyPeers::Pods(name) => {
             let pods = made.peers.get(name).into_iter().flat_map(BTreeMap::keys);
             pods.map(|pod| (copepod_api::cidr::to_bits(*pod) & 0xff).to_string()).collect::<Vec<_>>().join("+")
@@ -215,4 +216,58 @@ fn connections_are_allowed_as_the_policies_say_one_by_one() {
         }
     }
     assert!(n_refused > 1000, "{n_refused}");
+}
+
+/// Returns what pod 1 of the isolated project `shop` in the namespace `a` admits, with a policy that selects it.
+fn admitted_by_project(policy: Option<Value>) -> String {
+    use copepod_api::compose::{PROJECT_LABEL, isolation::*, networks::ENFORCED_LEVEL_LABEL};
+    const EDGE: &str = "network.compose.copepod.io/edge";
+
+    let pods = [
+        (1, "a", json!({PROJECT_LABEL: "shop", ISOLATED: "true", EDGE: "true"})),
+        (2, "a", json!({})),
+        (3, "b", json!({PROJECT_LABEL: "wiki", EDGE: "true"})),
+        (4, "b", json!({PROJECT_LABEL: "shop", EDGE: "true"})),
+        (5, "b", json!({ONE_OFF_PROJECT_LABEL: "shop", EDGE: "true"})),
+        (6, "b", json!({PROJECT_LABEL: "wiki"})),
+        (7, "confined", json!({PROJECT_LABEL: "wiki", EDGE: "true"})),
+    ];
+    let pods = pods.map(|(last, namespace, labels)| {
+        let mut pod = pod(namespace, "", last, 80);
+        pod.metadata.labels = serde_json::from_value(labels).unwrap();
+        pod
+    });
+
+    let mut cluster = ClusterNetworkState::default();
+    put_pods(&mut cluster, "there", &pods[2..]);
+    cluster.peers.others.insert("10.244.1.0/24".parse().unwrap(), [192, 0, 2, 2].into());
+    for (name, level) in [("a", "privileged"), ("b", "privileged"), ("confined", "baseline")] {
+        cluster.namespaces.insert(name.into(), parsed(json!({"metadata": {"labels": {ENFORCED_LEVEL_LABEL: level}}})));
+    }
+    if let Some(policy) = policy {
+        cluster.policies.insert("a/p".into(), parsed(policy));
+    }
+
+    // The cluster does not know the addresses of this node's pods yet.
+    let made = policies(&cluster, &[PolicyPod::of(&pods[0]), PolicyPod::of(&pods[1])]);
+    let isolation = made.isolated[&IpAddr::from([10, 244, 0, 1])].as_ref().unwrap();
+    let allowed = isolation.ingress.iter().flatten().flat_map(|rules| &rules.allowed);
+    let peers = allowed.flat_map(|it| it.peers.iter().map(|peers| said(peers, it, &made)));
+    let peers: BTreeSet<String> = peers.map(|text| text.replace("-240.0.0.0/8", "")).collect();
+    Vec::from_iter(peers).join(" ")
+}
+
+#[test]
+fn a_project_admits_its_namespace_and_networks_unless_the_user_has_a_policy() {
+    assert_eq!(admitted_by_project(None), "0 0.0.0.0/0-10.244.0.0/16 1+2 3 published");
+
+    let egress = json!({"spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
+    assert_eq!(admitted_by_project(Some(egress)), admitted_by_project(None));
+
+    let mut open = json!({"spec": {"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]}});
+    assert_eq!(admitted_by_project(Some(open.clone())), "all@tcp80-80");
+
+    open["metadata"] = json!({"labels": {copepod_api::compose::PROJECT_LABEL: "shop"}});
+    let narrowed = "0.0.0.0/0-10.244.0.0/16@tcp80-80 0@tcp80-80 1+2@tcp80-80 3 published@tcp80-80";
+    assert_eq!(admitted_by_project(Some(open)), narrowed);
 }

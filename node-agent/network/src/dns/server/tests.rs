@@ -297,6 +297,7 @@ async fn members_of_a_compose_network_resolve_across_namespaces() {
         (6, "blog", "blog", "blog-default", false),
         (7, "production", "cache", "shop-default", false),
         (8, "wiki", "private", "back", true),
+        (10, "production", "queue", "edge", true),
     ];
     let services = members.map(|(number, namespace, name, network, is_explicit)| crate::Service {
         namespace: namespace.into(),
@@ -307,7 +308,7 @@ async fn members_of_a_compose_network_resolve_across_namespaces() {
         } else {
             Vec::new()
         },
-        networks: vec![crate::ServiceNetwork { name: network.into(), is_explicit, created: i64::from(number) }],
+        networks: vec![crate::ServiceNetwork { name: network.into(), is_explicit, created: i64::from(number), project: namespace.replace("production", "shop"), is_isolated: number == 10 }],
         ..Default::default()
     });
 
@@ -316,7 +317,7 @@ async fn members_of_a_compose_network_resolve_across_namespaces() {
     assert_eq!(ask(&server, "site.", RecordType::A).await, "NXDomain:", "the pod is in no network yet");
 
     let networks = ["edge", "blog-default", "shop-default"].map(String::from).into();
-    let search = DnsSearchPath::of("search d.svc.cluster.local").with_bare_names(true).with_networks(networks);
+    let search = DnsSearchPath::of("search d.svc.cluster.local").with_bare_names(true).with_networks(networks, "shop");
     let searches = [(Ipv4Addr::new(10, 244, 0, 9), Some(search))].into();
     server.update(DnsUpdate { searches, ..DnsUpdate::default() });
 
@@ -330,7 +331,7 @@ async fn members_of_a_compose_network_resolve_across_namespaces() {
     ] {
         assert_eq!(ask(&server, name, RecordType::A).await, format!("NoError: {name}={address}"));
     }
-    for name in ["cache.", "private.", "localhost.", "site.blog.svc.cluster.local."] {
+    for name in ["cache.", "queue.", "private.", "localhost.", "site.blog.svc.cluster.local."] {
         assert!(ask(&server, name, RecordType::A).await.starts_with("NXDomain"), "{name}");
     }
 }
