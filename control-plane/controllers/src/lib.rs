@@ -106,6 +106,7 @@ pub const ALL: &[Controller] = &[
     workloads::compose::stale_pods::CONTROLLER,
     workloads::configuration::CONTROLLER,
     workloads::releases::CONTROLLER,
+    services::compose_isolation::CONTROLLER,
     services::compose_networks::CONTROLLER,
     services::endpointslice::CONTROLLER,
     services::endpointslicemirroring::CONTROLLER,

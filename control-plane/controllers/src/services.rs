@@ -2,6 +2,7 @@
 
 pub mod address_pools;
 pub mod certificates;
+pub mod compose_isolation;
 pub mod compose_networks;
 pub mod endpoints;
 pub mod endpointslice;

@@ -18,6 +18,7 @@ mod dependencies;
 mod evictions;
 mod hidden_hosts;
 mod inquiry;
+mod isolation;
 mod lost_volumes;
 mod pods;
 mod port_conflicts;
@@ -89,6 +90,7 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
             services::explain_unpublished(&mut inquiry, key.namespace(), &pod_labels);
             releases::explain_for_workload(&mut inquiry, object);
             evictions::explain(&mut inquiry, object);
+            isolation::explain_client(&mut inquiry, object);
         }
         ("", "nodes") => {
             explain_other(&mut inquiry, object);
@@ -107,10 +109,12 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
     if key.resource == copepod_api::resource::PODS {
         lost_volumes::explain(&mut inquiry, &[object]);
         deleted_claims::explain(&mut inquiry, &[object]);
+        isolation::explain_client(&mut inquiry, object);
     }
     if ["services", "deployments", "daemonsets", "pods"].contains(&&*key.resource.plural) {
         private_ports::explain(&mut inquiry, object);
     }
+    isolation::explain_server(&mut inquiry, object);
     explain_deletion(&mut inquiry, object);
     inquiry.explain_panic(object);
     inquiry.findings

@@ -6,6 +6,7 @@
 mod deleted_claims;
 mod deletes_data;
 mod detaches_data;
+mod isolation;
 mod nodes;
 mod ports;
 mod second_writer;
@@ -34,6 +35,9 @@ const RULES: &[fn(&WriteReview) -> Vec<Hazard>] = &[
     // Sites and ports.
     sites::opened,
     ports::find,
+
+    // Namespaces.
+    isolation::cut_off_clients,
 
     // Nodes.
     nodes::of_deletions,

@@ -8,6 +8,7 @@ mod acme_setting;
 mod autoscaler_limits;
 mod claim_resize;
 mod cluster_level;
+mod compose_isolation;
 mod compose_networks;
 mod compose_pods;
 pub(crate) mod confinement;
@@ -88,6 +89,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     limit_ranger,
     service_account,
     compose_pods,
+    compose_isolation,
     mirror_pods,
     priority,
     runtime_class,

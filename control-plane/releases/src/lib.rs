@@ -62,7 +62,7 @@ pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_conf
 pub use revert::{revert_rollout, revert_steps};
 use serde_json::Value;
 pub use start::{ReleaseStart, STOPPED_MIGRATION, check_not_migrating};
-pub use steps::needed_by_first_migrations;
+pub use steps::{needed_by_first_migrations, references};
 
 /// Whether more than its manifest goes with such an object.
 pub fn holds_data(resource: &Resource) -> bool {

@@ -3,6 +3,9 @@
 //! There is one list per node, with the pods' objects and everything else left out. It has a resource name of its own,
 //! so that no agent takes these for pods to run. Such a list changes much less often than the pods do.
 //!
+//! Without policies, the lists have only the pods that isolated Compose projects may admit, and without such a project
+//! there are none.
+//!
 //! A list is sent to all nodes whenever one of its pods changes, so its size is bounded. Of a pod with many labels it
 //! has only those that some policy selects on. If it is still too long, its largest pods are only named in `leftOut`:
 //! their own node isolates them from their full objects, and no node admits them as peers.
@@ -11,7 +14,9 @@ use std::{cell::OnceCell, collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use copepod_api::{
-    Object, json,
+    Object,
+    compose::isolation::{is_isolated, networks_of, reads_label},
+    json,
     k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy},
     resource::{NETWORK_POLICIES, PODS},
 };
@@ -26,6 +31,61 @@ const LIST_BYTES_MAX: usize = 2 << 20;
 
 /// The resource name of these lists. Each list is named after the node that runs the pods.
 pub const NEIGHBOURS: &str = "neighbours";
+
+/// The pods that the lists have. It only grows while a server leads, so a later policy does not send all lists again.
+#[derive(Default)]
+pub struct NeighbourScope {
+    /// There are NetworkPolicies, or there have been. In a rehearsal, nodes isolate all pods.
+    has_all: bool,
+    /// The namespaces that have or had pods of an isolated project.
+    namespaces: BTreeSet<String>,
+}
+
+impl NeighbourScope {
+    pub fn of(view: &View) -> NeighbourScope {
+        let has_all = view.is_rehearsal() || view.objects(&NETWORK_POLICIES, None).next().is_some();
+        let isolated = view.objects(&PODS, None).filter(|pod| is_isolated(&pod.meta.labels));
+        NeighbourScope { has_all, namespaces: isolated.map(|pod| pod.key.namespace().to_owned()).collect() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        !self.has_all && self.namespaces.is_empty()
+    }
+
+    /// Increases whenever the scope grows.
+    pub fn version(&self) -> usize {
+        self.namespaces.len() + usize::from(self.has_all)
+    }
+
+    pub fn contains(&self, pod: &Object) -> bool {
+        self.has_all
+            || self.namespaces.contains(pod.key.namespace())
+            || !self.is_empty() && networks_of(pod.meta.labels.keys()).next().is_some()
+    }
+
+    /// Grows with a changed object. Returns the nodes whose lists must be sent again.
+    pub fn grow(&mut self, object: &Object, view: &View) -> Vec<Arc<str>> {
+        if self.has_all {
+            return Vec::new();
+        }
+
+        let namespace = object.key.namespace();
+        let concerned = if object.key.resource == NETWORK_POLICIES {
+            self.has_all = true;
+            None
+        } else if object.key.resource == PODS
+            && is_isolated(&object.meta.labels)
+            && !self.namespaces.contains(namespace)
+        {
+            self.namespaces.insert(namespace.to_owned());
+            // The first namespace also adds the members of networks.
+            (self.namespaces.len() > 1).then_some(namespace)
+        } else {
+            return Vec::new();
+        };
+        view.objects(&PODS, concerned).filter_map(|pod| pod.node.clone()).collect()
+    }
+}
 
 /// `None` for a pod that has ended, has no address, or uses its node's address.
 pub fn of(pod: &Object) -> Option<Value> {
@@ -63,18 +123,20 @@ pub fn nodes_with_filtered_labels(view: &View) -> impl Iterator<Item = Arc<str>>
 /// Builds the lists of one view.
 pub struct NeighbourLists<'a> {
     view: &'a View,
+    scope: &'a NeighbourScope,
     selected_keys: OnceCell<BTreeSet<String>>,
 }
 
 impl<'a> NeighbourLists<'a> {
-    pub fn new(view: &'a View) -> NeighbourLists<'a> {
-        NeighbourLists { view, selected_keys: OnceCell::new() }
+    pub fn new(view: &'a View, scope: &'a NeighbourScope) -> NeighbourLists<'a> {
+        NeighbourLists { view, scope, selected_keys: OnceCell::new() }
     }
 
     /// The list of a node's pods; `None` if there are none.
     pub fn on(&self, node: &str) -> Option<Bytes> {
+        let pods = self.view.pods_on(node).filter(|pod| self.scope.contains(pod));
         let mut items: Vec<(&Object, String)> =
-            self.view.pods_on(node).filter_map(|pod| Some((&**pod, self.item(pod)?.to_string()))).collect();
+            pods.filter_map(|pod| Some((&**pod, self.item(pod)?.to_string()))).collect();
         if items.is_empty() {
             return None;
         }
@@ -101,7 +163,7 @@ impl<'a> NeighbourLists<'a> {
             let selected = self.selected_keys.get_or_init(|| selected_keys(self.view));
             json::find_mut(&mut item, "metadata.labels")
                 .and_then(Value::as_object_mut)?
-                .retain(|key, _| selected.contains(key));
+                .retain(|key, _| selected.contains(key) || reads_label(key));
         }
         Some(item)
     }

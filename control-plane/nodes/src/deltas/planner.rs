@@ -29,6 +29,7 @@ use crate::{
     deltas::{
         echo::is_echo,
         history_mark,
+        neighbours::NeighbourScope,
         node_feed::{NodeChanges, NodeFeed, holder, image_keepers, is_named_by_pods},
         peers::EncodedPeers,
         shared_changes::{EncodedDelta, SharedChanges, encode, parts},
@@ -44,8 +45,8 @@ pub struct DeltaPlanner {
     /// Every event up to this revision has been looked at.
     position: Revision,
     peers: EncodedPeers,
-    /// There are NetworkPolicies, or there have been, so nodes get the labels and addresses of all pods.
-    with_neighbours: bool,
+    /// The pods whose labels and addresses all nodes get.
+    neighbours: NeighbourScope,
     feeds: BTreeMap<SharedNodeName, NodeFeed>,
     /// The nodes that hold each object that pods refer to.
     holders: BTreeMap<Key, BTreeSet<SharedNodeName>>,
@@ -72,6 +73,7 @@ fn report_panics(routes: &mut RouteTable) {
 struct Newcomer {
     view: Revision,
     routes_version: u64,
+    neighbours_version: usize,
 }
 
 /// The messages for one node.
@@ -89,7 +91,7 @@ impl DeltaPlanner {
         DeltaPlanner {
             position: view.revision(),
             peers: EncodedPeers::default(),
-            with_neighbours: has_policies(view),
+            neighbours: NeighbourScope::of(view),
             feeds: BTreeMap::new(),
             holders: BTreeMap::new(),
             newcomers: BTreeMap::new(),
@@ -105,29 +107,32 @@ impl DeltaPlanner {
     pub fn welcome(&mut self, nodes: &[SharedNodeName], view: &View, since: Option<&[WatchEvent]>) -> Vec<Vec<Bytes>> {
         let mut common = Delta { revision: view.revision().0, mark: history_mark::of(view), ..Delta::default() };
         let mut peers = Vec::new();
-        // Also after the last policy is deleted, because the next one does not send all lists again.
-        let with_neighbours = self.with_neighbours || has_policies(view);
+        // The view may be ahead of the events that have been read.
+        if let Some(policy) = view.objects(&NETWORK_POLICIES, None).next() {
+            self.common.meet_nodes(self.neighbours.grow(policy, view));
+        }
+        let scope = &self.neighbours;
         match since {
             None => {
                 peers = self.peers.all(view);
-                let mut everything = SharedChanges::everything(view, with_neighbours);
+                let mut everything = SharedChanges::everything(view, scope);
                 everything.replace_routes(&self.routes);
-                everything.flush(view, &mut common);
+                everything.flush(view, scope, &mut common);
             }
             Some(events) => {
                 // It is not known whether the node has the pods of the others.
                 let mut missed = SharedChanges::default();
-                if with_neighbours {
+                if !scope.is_empty() {
                     missed.meet_all(view);
                 }
                 // And its version of a slice may be one that no other node has, so slices are sent whole.
-                events.iter().for_each(|event| missed.add(event, with_neighbours));
+                events.iter().for_each(|event| missed.add(event, scope));
                 missed.forget_before();
                 // Its routes may be from a server of another release, which compiles the same objects differently.
                 if !self.routes.entries().is_empty() || events.iter().any(RouteTable::may_change) {
                     missed.replace_routes(&self.routes);
                 }
-                missed.flush(view, &mut common);
+                missed.flush(view, scope, &mut common);
             }
         }
         let shared = parts(common, &peers, false);
@@ -138,7 +143,11 @@ impl DeltaPlanner {
             let gone = since.map_or_else(Vec::new, |events| feed.gone(node, events, view));
             let changes = feed.changes(&own).chain(gone).chain(topology::at_start(node, view, since)).collect();
             self.feeds.insert(node.clone(), feed);
-            let newcomer = Newcomer { view: view.revision(), routes_version: self.routes_version };
+            let newcomer = Newcomer {
+                view: view.revision(),
+                routes_version: self.routes_version,
+                neighbours_version: self.neighbours.version(),
+            };
             self.newcomers.insert(node.clone(), newcomer);
             let head = Delta { revision: view.revision().0, reset: since.is_none(), changes, ..Delta::default() };
             parts(head, &[], true).into_iter().chain(shared.iter().cloned()).collect()
@@ -160,7 +169,8 @@ impl DeltaPlanner {
         let mut own: BTreeMap<SharedNodeName, NodeChanges> = BTreeMap::new();
         let mut zones = BTreeMap::new();
         for event in events {
-            self.common.add(event, self.with_neighbours);
+            self.common.meet_nodes(self.neighbours.grow(&event.object, view));
+            self.common.add(event, &self.neighbours);
             let key = &event.object.key;
             if let Some(zone) = topology::after(event) {
                 let node = SharedNodeName::from(key.name());
@@ -169,11 +179,7 @@ impl DeltaPlanner {
                     zones.insert(node, zone);
                 }
             }
-            if key.resource == NETWORK_POLICIES && !self.with_neighbours {
-                // From the first policy on, nodes get all pods.
-                self.with_neighbours = true;
-                self.common.meet_all(view);
-            } else if key.resource == PODS {
+            if key.resource == PODS {
                 self.pod(event, view, &mut own);
             } else if is_named_by_pods(&key.resource) {
                 self.named(event, view, &mut own);
@@ -305,7 +311,7 @@ impl DeltaPlanner {
     pub fn flush(&mut self, view: &View) -> Option<EncodedDelta> {
         self.told = self.position;
         let common = std::mem::take(&mut self.common);
-        (!common.is_empty()).then(|| common.encode(view, self.told))
+        (!common.is_empty()).then(|| common.encode(view, &self.neighbours, self.told))
     }
 
     /// The nodes that get the changes for all nodes: all but the newcomers.
@@ -325,12 +331,15 @@ impl DeltaPlanner {
             let delta = by_view.entry(at).or_insert_with(|| {
                 let mut missed = SharedChanges::default();
                 let since = recent.iter().filter(|event| event.revision > at.view);
-                since.for_each(|event| missed.add(event, self.with_neighbours));
+                since.for_each(|event| missed.add(event, &self.neighbours));
                 missed.forget_before();
+                if at.neighbours_version != self.neighbours.version() {
+                    missed.meet_all(view);
+                }
                 if at.routes_version != self.routes_version {
                     missed.replace_routes(&self.routes);
                 }
-                (!missed.is_empty()).then(|| missed.encode(view, self.told))
+                (!missed.is_empty()).then(|| missed.encode(view, &self.neighbours, self.told))
             });
             told.extend(delta.clone().map(|delta| NodeDelta { node, delta, data_path: true }));
         }
@@ -353,11 +362,6 @@ impl DeltaPlanner {
     pub fn position(&self) -> Revision {
         self.position
     }
-}
-
-/// Whether nodes isolate pods. In a rehearsal, they isolate all.
-fn has_policies(view: &View) -> bool {
-    view.is_rehearsal() || view.objects(&NETWORK_POLICIES, None).next().is_some()
 }
 
 #[cfg(test)]

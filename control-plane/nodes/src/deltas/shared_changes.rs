@@ -1,5 +1,5 @@
 //! Changes that every node gets, because every data path needs them: Services, NetworkPolicies, Namespaces and
-//! EndpointSlices, the pod ranges of all nodes, and, while there are policies, the labels and addresses of all pods.
+//! EndpointSlices, the pod ranges of all nodes, and the labels and addresses of the pods that policies may admit.
 //!
 //! They are gathered from events and encoded once for all nodes.
 
@@ -22,7 +22,11 @@ use copepod_routes::{ALL_ENTRIES, ROUTE_ENTRIES, entry_name};
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use prost::Message;
 
-use crate::deltas::{endpoint_slices, neighbours, peers};
+use crate::deltas::{
+    endpoint_slices,
+    neighbours::{self, NeighbourScope},
+    peers,
+};
 
 /// Resources that nodes get as they are stored. Ingresses and their classes are for agents of before `ROUTE_ENTRIES`.
 const AS_STORED: [Resource; 6] = [SERVICES, SERVICE_CIDRS, NETWORK_POLICIES, NAMESPACES, INGRESSES, INGRESS_CLASSES];
@@ -77,7 +81,7 @@ struct SliceChange {
 
 impl SharedChanges {
     /// The whole state, except for the pod ranges of nodes (`peers.rs`).
-    pub fn everything(view: &View, with_neighbours: bool) -> SharedChanges {
+    pub fn everything(view: &View, scope: &NeighbourScope) -> SharedChanges {
         let mut common = SharedChanges::default();
         for object in AS_STORED.iter().flat_map(|resource| view.objects(resource, None)) {
             common.objects.insert(object.key.clone(), Some(object.clone()));
@@ -85,15 +89,21 @@ impl SharedChanges {
         for slice in view.objects(&ENDPOINT_SLICES, None) {
             common.slices.insert(slice.key.clone(), SliceChange { before: None, now: Some(slice.clone()) });
         }
-        if with_neighbours {
-            common.meet_all(view);
+        if !scope.is_empty() {
+            let listed = view.objects(&PODS, None).filter(|pod| scope.contains(pod));
+            common.meet_nodes(listed.filter_map(|pod| pod.node.clone()));
         }
         common
     }
 
-    /// Adds the labels and addresses of all pods.
+    /// Adds the lists of all nodes with pods, which also replaces those that have become empty.
     pub fn meet_all(&mut self, view: &View) {
-        self.neighbours.extend(view.objects(&PODS, None).filter_map(|pod| pod.node.clone()));
+        self.meet_nodes(view.objects(&PODS, None).filter_map(|pod| pod.node.clone()));
+    }
+
+    /// Adds the lists of the pods on these nodes.
+    pub fn meet_nodes(&mut self, nodes: impl IntoIterator<Item = Arc<str>>) {
+        self.neighbours.extend(nodes);
     }
 
     /// Adds changes of what gateways serve.
@@ -124,7 +134,7 @@ impl SharedChanges {
         if self.slices.is_empty() && self.neighbours.is_empty() { Urgency::Late } else { Urgency::Soon }
     }
 
-    pub fn add(&mut self, event: &WatchEvent, with_neighbours: bool) {
+    pub fn add(&mut self, event: &WatchEvent, scope: &NeighbourScope) {
         let key = &event.object.key;
         let is_there = event.kind != WatchEventKind::Deleted;
         let now = is_there.then(|| event.object.clone());
@@ -135,8 +145,8 @@ impl SharedChanges {
             self.slices.entry(key.clone()).or_insert(SliceChange { before, now: None }).now = now;
         } else if key.resource == NODES {
             self.peers.extend(peers::change(event).into_iter().map(|peer| (peer.range.clone(), peer)));
-        } else if key.resource == PODS && with_neighbours {
-            self.meet(event);
+        } else if key.resource == PODS && !scope.is_empty() {
+            self.meet(event, scope);
         }
     }
 
@@ -145,22 +155,23 @@ impl SharedChanges {
         self.slices.values_mut().for_each(|slice| slice.before = None);
     }
 
-    fn meet(&mut self, event: &WatchEvent) {
+    fn meet(&mut self, event: &WatchEvent, scope: &NeighbourScope) {
+        let listed = |pod: &Object| scope.contains(pod).then(|| neighbours::of(pod)).flatten();
         let is_there = event.kind != WatchEventKind::Deleted;
-        let now = is_there.then(|| neighbours::of(&event.object)).flatten();
+        let now = is_there.then(|| listed(&event.object)).flatten();
         let before = if is_there { event.previous.as_deref() } else { Some(&*event.object) };
-        if now != before.and_then(neighbours::of) {
+        if now != before.and_then(listed) {
             let pods = [Some(&*event.object), before].into_iter().flatten();
             self.neighbours.extend(pods.filter_map(|pod| pod.node.clone()));
         }
     }
 
     /// Adds the changes to a delta. `view` must contain them.
-    pub fn flush(mut self, view: &View, delta: &mut Delta) {
+    pub fn flush(mut self, view: &View, scope: &NeighbourScope, delta: &mut Delta) {
         if self.objects.keys().any(|key| key.resource == NETWORK_POLICIES) {
             self.neighbours.extend(neighbours::nodes_with_filtered_labels(view));
         }
-        let lists = neighbours::NeighbourLists::new(view);
+        let lists = neighbours::NeighbourLists::new(view, scope);
         delta.changes.extend(self.objects.into_iter().map(|(key, object)| change(&key, object.as_deref())));
         delta.changes.extend(self.neighbours.into_iter().map(|node| Change {
             group: String::new(),
@@ -184,9 +195,9 @@ impl SharedChanges {
     }
 
     /// These changes alone as an encoded delta.
-    pub fn encode(self, view: &View, revision: Revision) -> EncodedDelta {
+    pub fn encode(self, view: &View, scope: &NeighbourScope, revision: Revision) -> EncodedDelta {
         let mut delta = Delta { revision: revision.0, mark: super::history_mark::of(view), ..Delta::default() };
-        self.flush(view, &mut delta);
+        self.flush(view, scope, &mut delta);
         encode(delta)
     }
 }

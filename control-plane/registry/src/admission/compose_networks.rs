@@ -38,7 +38,7 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, service: &mut Value) 
         let namespace = write.namespace();
         let label = membership.label();
         txn.warn(format!(
-            "other namespaces do not find these services in the network {}, because the namespace {namespace} has the \
+            "these services cannot use the network {} with other namespaces, because the namespace {namespace} has the \
              Pod Security level baseline or restricted; an administrator can allow it: copepod label \
              namespace/{namespace} {label}=true --overwrite",
             membership.network

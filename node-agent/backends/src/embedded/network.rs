@@ -657,9 +657,10 @@ fn link(pod: &PodNetworkRequest, host_ports: &[&HostPort], has_ipv6: bool) -> Po
     });
     let labels = pod.object.metadata.labels.as_ref();
     let networks = isolation::networks_of(labels.into_iter().flatten().map(|(key, _)| key.as_str()));
-    let search = DnsSearchPath::of(&pod.resolv_conf)
-        .with_bare_names(is_of_compose(&pod.object))
-        .with_networks(networks.map(str::to_owned).collect(), labels.and_then(isolation::project_of).unwrap_or_default());
+    let search = DnsSearchPath::of(&pod.resolv_conf).with_bare_names(is_of_compose(&pod.object)).with_networks(
+        networks.map(str::to_owned).collect(),
+        labels.and_then(isolation::project_of).unwrap_or_default(),
+    );
     let settings = PodNetworkSettings { host_ports: host_ports.collect(), search, has_ipv6 };
     PodLink { uid: pod.pod.uid.clone(), settings }
 }

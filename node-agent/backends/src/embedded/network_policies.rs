@@ -73,7 +73,19 @@ impl PolicyCompiler {
     pub fn new(node: String, layout: NetworkLayout) -> PolicyCompiler {
         let (attached, unlisted, touched, isolated, policies, peers, defaults) = Default::default();
         let costs = POLICY_LIMITS.map(NamespaceCosts::new);
-        PolicyCompiler { node, attached, unlisted, touched, isolated, policies, costs, peers, defaults, layout, boundary: None }
+        PolicyCompiler {
+            node,
+            attached,
+            unlisted,
+            touched,
+            isolated,
+            policies,
+            costs,
+            peers,
+            defaults,
+            layout,
+            boundary: None,
+        }
     }
 
     /// The policies beyond a limit that select pods of this node, and why.

@@ -156,7 +156,13 @@ fn networks(service: &v1::Service) -> Vec<ServiceNetwork> {
 
     let memberships = joined.into_iter().flat_map(|joined| NetworkMembership::parse_list(joined));
     memberships
-        .map(|it| ServiceNetwork { name: it.network, is_explicit: it.origin != NetworkOrigin::Project, created, project: project.to_owned(), is_isolated })
+        .map(|it| ServiceNetwork {
+            name: it.network,
+            is_explicit: it.origin != NetworkOrigin::Project,
+            created,
+            project: project.to_owned(),
+            is_isolated,
+        })
         .collect()
 }
 

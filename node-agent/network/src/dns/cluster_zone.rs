@@ -146,7 +146,10 @@ impl ClusterZone {
 
             members.extend(from.take_while(|(own, _)| *own == key).find_map(|(_, record)| match record {
                 ZoneRecord::Member { project, is_isolated, .. }
-                    if project == own_project && (*is_isolated || is_isolated_here) => None,
+                    if project == own_project && (*is_isolated || is_isolated_here) =>
+                {
+                    None
+                }
                 ZoneRecord::Member { created, target, is_explicit, .. } if *is_explicit || is_named_here => {
                     Some((*created, target.as_str()))
                 }

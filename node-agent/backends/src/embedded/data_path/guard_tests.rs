@@ -189,7 +189,8 @@ fn pods_share_a_policy_and_one_beyond_a_limit_closes_them() {
             addresses: vec![u32::to_be_bytes(number).into()],
             ..PolicyPod::default()
         };
-        let isolation = compiler.set_attached(&pod.addresses.clone(), Some(pod)).isolated.pop_first().unwrap().1.unwrap();
+        let isolation =
+            compiler.set_attached(&pod.addresses.clone(), Some(pod)).isolated.pop_first().unwrap().1.unwrap();
         isolation.ingress.unwrap().pop_first().unwrap()
     });
     assert!(closed.allowed.is_empty() && one.allowed.len() == 3 && Arc::ptr_eq(&one, &other));

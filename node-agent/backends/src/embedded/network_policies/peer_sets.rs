@@ -6,7 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use copepod_api::{compose::{isolation::shares_network, networks::may_join_network}, selector::LabelSelector};
+use copepod_api::{
+    compose::{isolation::shares_network, networks::may_join_network},
+    selector::LabelSelector,
+};
 use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
 use copepod_network::{DataPathChanges, NetworkLayout, PeerSetName};
 
@@ -26,7 +29,10 @@ pub enum PeerNamespaces {
     Named(String),
     Selected(LabelSelector),
     /// Those that may join a Compose network. Only their pods that share it with this project count.
-    Sharing { network: String, project: String },
+    Sharing {
+        network: String,
+        project: String,
+    },
 }
 
 /// Each other node counts as a pod of this namespace, with the address of its pod range from which it sends through

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use super::{rules::selector, *};
 
 fn policies(cluster: &ClusterNetworkState, attached: &[PolicyPod]) -> DataPathChanges {
-    let (mut compiler, mut changes) = (PolicyCompiler::new("here".into(), NetworkLayout::default()), DataPathChanges::default());
+    let (mut compiler, mut changes) =
+        (PolicyCompiler::new("here".into(), NetworkLayout::default()), DataPathChanges::default());
     attached.iter().for_each(|pod| compiler.set_attached(pod.addresses[0], Some(pod.clone())));
     compiler.update(&ClusterNetworkState::default(), cluster, &mut changes);
     changes

@@ -308,7 +308,13 @@ async fn members_of_a_compose_network_resolve_across_namespaces() {
         } else {
             Vec::new()
         },
-        networks: vec![crate::ServiceNetwork { name: network.into(), is_explicit, created: i64::from(number), project: namespace.replace("production", "shop"), is_isolated: number == 10 }],
+        networks: vec![crate::ServiceNetwork {
+            name: network.into(),
+            is_explicit,
+            created: i64::from(number),
+            project: namespace.replace("production", "shop"),
+            is_isolated: number == 10,
+        }],
         ..Default::default()
     });
 

@@ -110,3 +110,23 @@ fn a_secret_is_sent_whole_only_while_a_pod_needs_it() {
     assert_eq!(data(&world), [certificate.clone(), certificate]);
     world.check("n1");
 }
+
+#[test]
+fn without_policies_nodes_get_only_the_pods_that_an_isolated_project_may_admit() {
+    let mut world = World::with(&["n1"]);
+    world.put(PODS, "plain", labelled(json!({"app": "web"})));
+    world.flush();
+    assert_eq!(held(&world, "n1", "neighbours/n2"), Value::Null);
+
+    world.put(PODS, "closed", labelled(json!({copepod_api::compose::isolation::ISOLATED: "true"})));
+    world.flush();
+    assert_eq!(held(&world, "n1", "neighbours/n2")["items"].as_array().map(Vec::len), Some(2));
+    world.check("n1");
+
+    let scope = NeighbourScope::of(&world.view);
+    for (labels, is_listed) in [(json!({}), false), (json!({"network.compose.copepod.io/edge": "true"}), true)] {
+        let pod = EncodedObject::encode(&labelled(labels));
+        let pod = copepod_api::Object::store(Key::new(PODS, "other", "p"), &pod, Revision(1)).unwrap();
+        assert_eq!(scope.contains(&pod), is_listed);
+    }
+}
