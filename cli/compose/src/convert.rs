@@ -42,6 +42,7 @@ use std::{
 use copepod_api::{
     compose::{
         NAMES_ANNOTATION, PROJECT_LABEL, SERVICE_LABEL,
+        isolation::{ISOLATED, is_isolated},
         networks::{NETWORKS_ANNOTATION, NetworkMembership},
         pod_template,
         port_scopes::{PORT_SCOPES_ANNOTATION, PortScopes},
@@ -274,7 +275,18 @@ impl<'a> Project<'a> {
 
     /// Adds what several Compose services may say of one Service.
     fn complete_services(&mut self) {
+        let own = dns_label(&self.model.name);
+        let live = self.options.live.iter().filter(|it| it["kind"] == "Service");
+        let live = live.filter(|it| it["metadata"]["labels"][PROJECT_LABEL] == own);
+        let was_isolated = live.map(|it| is_isolated(&it["metadata"]["annotations"])).max();
+        if self.options.isolates && was_isolated == Some(false) {
+            self.steps.newly_isolated.push(own);
+        }
+
         for ((_, name), made) in self.objects.iter_mut().filter(|(_, it)| it.object["kind"] == "Service") {
+            if self.options.isolates || was_isolated == Some(true) {
+                made.object["metadata"]["annotations"][ISOLATED] = json!("true");
+            }
             if let Some(names) = self.written_names.remove(name) {
                 made.object["metadata"]["annotations"][NAMES_ANNOTATION] = json!(Vec::from_iter(names).join(","));
             }

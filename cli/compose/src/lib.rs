@@ -194,6 +194,8 @@ pub struct ComposeProject<'a> {
     pub private_ports_refusal: Option<&'a str>,
     /// The files are those of a release, which is converted again for a rollback or for other variables.
     pub is_replayed: bool,
+    /// Whether the project gets the mark that closes it to other namespaces. One that has the mark keeps it.
+    pub isolates: bool,
 }
 
 /// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.
@@ -242,6 +244,8 @@ pub struct ComposeSteps {
     pub orphans: Vec<Value>,
     /// Why the project must not be applied beside its orphans.
     pub conflicts: Vec<String>,
+    /// The running projects that this apply closes to other namespaces.
+    pub newly_isolated: Vec<String>,
     pub removed_files: Vec<RemovedFiles>,
     /// The paths within uploaded directories that stay on this machine, relative to the project.
     pub left_out: BTreeSet<String>,

@@ -229,6 +229,7 @@ impl ProjectInput {
         project.skipped_jobs = &self.stored.skipped_jobs;
         project.private_ports_refusal = self.stored.private_ports_refusal.as_deref().filter(|_| !is_lenient);
         project.is_replayed = self.edited.is_some();
+        project.isolates = self.stored.can_isolate && !self.is_replay();
         project.prunable_services = self.prunable_services.clone();
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {

@@ -287,6 +287,12 @@ fn plan_compose(
     let ComposeConverter { projects, live, hidden, notices, .. } = converter;
 
     plan.notices = notices;
+    for project in steps.newly_isolated.iter().filter(|_| !intent.is_for_names_only) {
+        plan.notices.push(format!(
+            "pods of other namespaces lose access to the project {project}, except through its published ports and \
+             shared networks"
+        ));
+    }
     plan.without_values = inline_values::objects_without(&live);
     plan.is_portable = projects.iter().any(|project| !project.stored.is_on_copepod);
     let mut warnings = ProjectWarnings::of_files(&warnings);

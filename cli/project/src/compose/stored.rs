@@ -34,6 +34,8 @@ pub struct StoredProject {
     pub keeps_docker_grace_period: bool,
     /// Why the cluster cannot keep a port private yet, if it has not reached `Gate::PrivatePorts`.
     pub private_ports_refusal: Option<String>,
+    /// The cluster has reached `Gate::IsolatedProjects`.
+    pub can_isolate: bool,
 }
 
 impl StoredProject {
@@ -46,6 +48,7 @@ impl StoredProject {
             facts.limits.as_ref().is_some_and(|limits| limits.level < Gate::LongerGracePeriod.level());
         project.private_ports_refusal =
             facts.limits.as_ref().and_then(|limits| limits.level.require(Gate::PrivatePorts, "a private port").err());
+        project.can_isolate = facts.limits.as_ref().is_some_and(|it| it.level >= Gate::IsolatedProjects.level());
 
         let variables = read_variables(namespace, name, facts);
         let live = project.live().cloned();

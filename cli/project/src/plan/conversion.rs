@@ -197,6 +197,7 @@ impl ComposeConverter {
             all.steps.idle.extend(steps.idle);
             all.steps.orphans.extend(steps.orphans);
             all.steps.conflicts.extend(steps.conflicts);
+            all.steps.newly_isolated.extend(steps.newly_isolated);
             all.steps.removed_files.extend(steps.removed_files);
             all.steps.left_out.extend(steps.left_out);
             all.steps.copied_files.extend(steps.copied_files);

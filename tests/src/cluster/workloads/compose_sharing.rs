@@ -1,4 +1,4 @@
-//! Several Compose projects on one cluster: colliding names, a shared network and an external volume.
+//! Several Compose projects on one cluster: colliding names, a shared network, isolation and an external volume.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::cluster::harness::{BUSYBOX, LabCluster, text};
 #[test]
 #[ignore = "needs root, cluster"]
 fn compose_projects_share_a_cluster() {
-    let cluster = LabCluster::up(1, 1);
+    let cluster = LabCluster::up(1, 2);
     let blog = write_project(&cluster, "blog", &json!({"external": true}));
     cluster.ok(&["apply", "-f", &blog, "--wait"]);
 
@@ -28,8 +28,18 @@ fn compose_projects_share_a_cluster() {
         cluster.until(&format!("{namespace} finds {host}"), || fetch_page(&cluster, namespace, host) == page);
     }
 
+    a_copy_is_not_admitted(&cluster, &blog);
     a_confined_team_needs_permission(&cluster);
     a_missing_volume_is_reported_with_its_command(&cluster);
+}
+
+fn a_copy_is_not_admitted(cluster: &LabCluster, blog: &str) {
+    cluster.ok(&["apply", "-f", blog, "-n", "staging", "--create-namespace", "--wait"]);
+    cluster.until("the copy is in the network", || fetch_page(cluster, "staging", "wiki") == "wiki");
+    assert_eq!(fetch_page(cluster, "staging", "db.default"), "");
+
+    let why = cluster.ok(&["why", "service/db"]);
+    assert!(why.contains("connections from other namespaces to db.default time out"), "{why}");
 }
 
 fn a_confined_team_needs_permission(cluster: &LabCluster) {

@@ -9,7 +9,8 @@ use copepod_api::{
     CollectMap,
     compose::{
         AWAIT_ATTACH_ANNOTATION, DEPENDS_ON, HOST_PATHS_SUFFIX, NO_ENTRYPOINT_ANNOTATION, ONE_OFF_LABEL, PROJECT_LABEL,
-        SERVICE_LABEL, is_data_path, machine::MachineTie, pod_template, tasks::RESTART_ANNOTATION,
+        SERVICE_LABEL, is_data_path, isolation::ONE_OFF_PROJECT_LABEL, machine::MachineTie, pod_template,
+        tasks::RESTART_ANNOTATION,
     },
     json::{self, map_at, set_field},
     log_search::CRON_JOB_ANNOTATION,
@@ -239,7 +240,10 @@ fn policies(of_service: &Labels, of_pod: &Labels, job: &str, all: &[Value]) -> C
         if selector.matches(of_service) && !selector.matches(of_pod) {
             let mut spec = policy["spec"].clone();
             json::set(&mut spec, "podSelector", json!({"matchLabels": {JOB_NAME: job}}));
-            let metadata = json!({"name": format!("{job}-{}", copies.len()), "labels": {ONE_OFF_LABEL: job}});
+            let mut metadata = json!({"name": format!("{job}-{}", copies.len()), "labels": {ONE_OFF_LABEL: job}});
+            if let Some(project) = policy["metadata"]["labels"].get(PROJECT_LABEL) {
+                set_field(&mut metadata, ["labels", ONE_OFF_PROJECT_LABEL], project.clone());
+            }
             let kind = "NetworkPolicy";
             copies
                 .push(json!({"apiVersion": "networking.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec}));
