@@ -86,7 +86,7 @@ pub async fn probe(of: &RunningContainer<'_>, probe: &Probe) -> ContainerProbeRe
             return dial(host, port).await.map(drop);
         }
         match &probe.grpc {
-            Some(grpc) => grpc::health(grpc, host(of, None)?).await,
+            Some(grpc) => grpc::health(grpc, host(of, None)?).await.map_err(|why| mask_output(of.node, of.pod, &why)),
             None => Ok(()),
         }
     };
