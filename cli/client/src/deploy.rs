@@ -95,7 +95,19 @@ pub async fn deployer(client: &Client) -> CliResult<Option<Deployer>> {
         is_shared: groups.iter().any(|group| *group == copepod_identity::MASTERS_GROUP),
         is_ci_job: std::env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str())),
         host_name: os::host_name()?,
+        machine_id: machine_id(),
     }))
+}
+
+/// Returns a random ID from the user's state directory, and creates it on first use.
+fn machine_id() -> Option<String> {
+    let directory = os::paths::state_directory(os::home_directory())?.join("copepod");
+    let path = directory.join("machine-id");
+    if !path.exists() && !os::is_foreign_to_root(&path) {
+        os::create_directory(&directory, 0o700).ok()?;
+        os::write_private(&path, copepod_identity::random_uuid().as_bytes()).ok()?;
+    }
+    os::limited_input::read_text_file(&path).ok()
 }
 
 /// Prints what a deploy would take from this machine alone.

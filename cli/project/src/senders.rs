@@ -20,6 +20,8 @@ pub struct Deployer {
     pub is_shared: bool,
     pub is_ci_job: bool,
     pub host_name: String,
+    /// Identifies the machine even if its host name follows the network, as it does on macOS.
+    pub machine_id: Option<String>,
 }
 
 /// A deployer, in one directory.
@@ -29,6 +31,8 @@ pub struct ContentSender {
     pub mark: u32,
     /// The mark of the machine and directory. Clients up to 0.5.0 record this one in volumes.
     pub checkout: u32,
+    /// Takes the place of `checkout` after the host name has changed.
+    renamed: u32,
     /// The mark that `release_marks` gives to an apply of this user from this path.
     released: u32,
     is_shared: bool,
@@ -36,20 +40,27 @@ pub struct ContentSender {
 
 impl Deployer {
     pub fn in_directory(&self, directory: &Path) -> ContentSender {
-        let checkout = mark(&format!("{} {}", self.host_name, directory.display()));
+        let on_machine = |machine: &str| mark(&format!("{machine} {}", directory.display()));
+        let checkout = on_machine(&self.host_name);
+        let renamed = self.machine_id.as_deref().map_or(checkout, on_machine);
         let [of_user, released] = marks_of(&self.user, &copepod_compose::with_slashes(directory));
         let own = match (self.is_shared, self.is_ci_job) {
             (false, _) => of_user,
             (true, true) => mark("ci"),
             (true, false) => checkout,
         };
-        ContentSender { mark: own, checkout, released, is_shared: self.is_shared }
+        ContentSender { mark: own, checkout, renamed, released, is_shared: self.is_shared }
     }
 }
 
 impl ContentSender {
     pub fn is_own(&self, mark: u32) -> bool {
-        [self.mark, self.checkout, self.released].contains(&mark)
+        [self.mark, self.checkout, self.renamed, self.released].contains(&mark)
+    }
+
+    /// Returns the marks for a release. A volume has room for only one, and relies on the local index of sent files.
+    pub fn marks(&self) -> [u32; 2] {
+        [self.mark, if self.mark == self.checkout { self.renamed } else { self.mark }]
     }
 
     /// Returns the hazard of replacing somebody else's content with `what`.
@@ -90,6 +101,7 @@ mod tests {
             is_shared: words[0] == "admin",
             is_ci_job: words.len() > 3,
             host_name: words[1].to_owned(),
+            machine_id: words[1].split_once('.').map(|(machine, _)| format!("id-of-{machine}")),
         };
         deployer.in_directory(Path::new(words[2]))
     }
@@ -102,13 +114,15 @@ mod tests {
             ("ci runner-1 /1 ci", "ci runner-2 /2", true),
             ("ci runner-1 /1 ci", "bob runner-2 /2 ci", false),
             ("admin laptop /shop", "admin laptop /shop", true),
+            ("admin mac.home /shop", "admin mac.office /shop", true),
             ("admin laptop /shop", "admin other /shop", false),
             ("admin laptop /shop", "admin laptop /clone", false),
             ("admin laptop /shop", "ann laptop /shop", true),
             ("admin runner-1 /1 ci", "admin runner-2 /2 ci", true),
             ("admin runner-1 /1 ci", "admin laptop /shop", false),
         ] {
-            assert_eq!(sender(second).is_own(sender(first).mark), is_own, "{first}, then {second}");
+            let marks = sender(first).marks();
+            assert_eq!(marks.into_iter().any(|mark| sender(second).is_own(mark)), is_own, "{first}, then {second}");
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use copepod_api::{hazards::Hazard, releases::ReleaseCause};
+use copepod_api::{hazards::Hazard, join_first, releases::ReleaseCause};
 use copepod_compose::{ComposeSteps, SettingPlace, VariablesByService, env_file_entries};
 
 use crate::{
@@ -75,7 +75,7 @@ impl SenderReview {
 
             // Everybody who has deployed the same content may replace it.
             let mut marks = if is_unchanged == Some(true) { previous.clone() } else { BTreeSet::new() };
-            marks.insert(self.sender.mark);
+            marks.extend(self.sender.marks());
             next.insert(id, marks);
         }
         next
@@ -161,12 +161,8 @@ fn values(services: &VariablesByService) -> BTreeMap<(Option<String>, String), S
 /// Returns a text such as `signing.key` or `.env (DB_PASSWORD, TOKEN)`.
 fn describe(path: &str, names: &BTreeSet<String>) -> String {
     let path = if path.is_empty() { "." } else { path };
-    let listed = Vec::from_iter(names.iter().take(LISTED_MAX).map(String::as_str)).join(", ");
-    match names.len().saturating_sub(LISTED_MAX) {
-        0 if listed.is_empty() => path.to_owned(),
-        0 => format!("{path} ({listed})"),
-        n_more => format!("{path} ({listed} and {n_more} more)"),
-    }
+    let listed = join_first(&Vec::from_iter(names.iter().map(String::as_str)), LISTED_MAX);
+    if listed.is_empty() { path.to_owned() } else { format!("{path} ({listed})") }
 }
 
 #[cfg(test)]

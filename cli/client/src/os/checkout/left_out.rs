@@ -112,7 +112,8 @@ pub fn withheld_mount(
     let is_inside = directories.into_iter().map(real).any(|directory| {
         let repository = directory.ancestors().find(|above| above.join(".git").exists());
         let top = repository.filter(|top| !has_home(top)).unwrap_or(&directory);
-        path.starts_with(top) && !(is_from_home && has_home(top))
+        let is_personal = is_from_home && has_home(top) || has_home(&path) && repository.is_none();
+        path.starts_with(top) && !is_personal
     });
 
     let reason = match (is_in_dot_git(&path), is_inside) {
