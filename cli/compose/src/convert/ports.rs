@@ -95,7 +95,11 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
         };
 
         push(&mut group.entries, entry);
-        group.scopes.0.extend(scope.map(|scope| ((protocol, number), scope)));
+        if let Some(scope) = scope
+            && group.scopes.0.insert((protocol, number), scope).is_some_and(|other| other != scope)
+        {
+            return Err(item.message(format!("{number} is both public and private; give one of them another number")));
+        }
         if scope != Some(PortScope::Private) && !is_loopback(binding) {
             group.has_public_port = true;
             group.needs_all_nodes |= item.is_map() && item.text_at("mode")? == Some("ingress");

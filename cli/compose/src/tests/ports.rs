@@ -56,6 +56,9 @@ fn a_port_is_public_only_if_the_file_says_so() {
     ] {
         assert_eq!(reach(ComposeProject::default(), ports).as_deref(), Ok(expected), "{ports}");
     }
+
+    let mixed = reach(ComposeProject::default(), "'10.0.0.5:25:2525', '203.0.113.1:25:25'");
+    assert!(mixed.unwrap_err().contains("both public and private"));
 }
 
 #[test]

@@ -137,10 +137,15 @@ fn lines(range: PublishedRange, place: &PortPlace) -> Vec<String> {
             let public = place.addresses.iter().find(|address| is_public(address));
             let closed = public.and_then(|address| socket(range, address));
             let closed = closed.map(|socket| format!(": {socket} does not answer the Internet")).unwrap_or_default();
-            vec![
-                format!("{location}, for private networks only{closed}"),
-                format!("  to open it to the Internet, {}", range.publishing_edit()),
-            ]
+            let mut lines = vec![format!("{location}, for private networks only{closed}")];
+
+            // A rented machine may have no other address.
+            if private.is_none() && public.is_some() && port.port.0 == "TCP" {
+                let target = &port.target;
+                lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target}`"));
+            }
+            lines.push(format!("  to open it to the Internet, {}", range.publishing_edit()));
+            lines
         }
     }
 }
@@ -180,11 +185,10 @@ mod tests {
             ("203.0.113.1 10.0.0.5", "web is at 10.0.0.5:8080", closed),
         ] {
             let addresses = addresses.split_whitespace().map(|address| address.parse().unwrap()).collect();
-            let expected = [
-                format!("{location}, for private networks only{remark}"),
-                "  to open it to the Internet, write \"0.0.0.0:8080:80\" in `ports`".to_owned(),
-            ];
-            assert_eq!(lines(range, &PortPlace { addresses, node: None }), expected);
+            let lines = lines(range, &PortPlace { addresses, node: None });
+
+            assert_eq!(lines[0], format!("{location}, for private networks only{remark}"));
+            assert_eq!(lines.last().unwrap(), "  to open it to the Internet, write \"0.0.0.0:8080:80\" in `ports`");
         }
     }
 }
