@@ -59,7 +59,9 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> C
     let literals: BTreeSet<String> = plain.keys().cloned().collect();
     hidden.extend(plain);
 
-    for (name, value) in hidden.extract_if(.., |name, _| names::config_key(name).is_err()) {
+    // `exec --user` keeps `HOME` only if the spec lists that name.
+    let is_listed = |name: &str| names::config_key(name).is_err() || name == "HOME" && literals.contains(name);
+    for (name, value) in hidden.extract_if(.., |name, _| is_listed(name)) {
         pod.secret_values.add_variable(&name, &value, literals.contains(&name));
     }
     if !hidden.is_empty() {

@@ -81,7 +81,7 @@ fn template(objects: &[Value]) -> &Value {
 #[test]
 fn view_cannot_read_a_literal_and_its_change_replaces_the_pod() {
     for workload in WORKLOADS {
-        for name in ["A", "'a[0]'"] {
+        for name in ["A", "'a[0]'", "HOME"] {
             let file = |value: &str| service(workload, &format!("image: web, environment: {{{name}: {value}}}"));
             let live = objects(&file("hunter2"), "", Some("pepper"), &[]);
             assert!(!public(&live).contains("hunter2"), "{workload} {name}");
@@ -91,6 +91,11 @@ fn view_cannot_read_a_literal_and_its_change_replaces_the_pod() {
             assert_ne!(template(&objects(&file("hunter3"), "", Some("other"), &live)), template(&live));
         }
     }
+}
+
+#[test]
+fn the_spec_lists_a_literal_home_by_name() {
+    assert_eq!(container(&web("environment: {HOME: /data}", ""))["env"][0]["name"], "HOME");
 }
 
 #[test]
