@@ -6,7 +6,11 @@ use copepod_api::{
     Key, Object, Resource,
     compose::{
         PROJECT_LABEL, SERVICE_LABEL,
-        networks::{ENFORCED_LEVEL_LABEL, JOINED_NETWORKS_ANNOTATION, NetworkMembership, NetworkOrigin},
+        isolation::{networks_of, project_of},
+        networks::{
+            ENFORCED_LEVEL_LABEL, JOINED_NETWORKS_ANNOTATION, NETWORK_LABEL_PREFIX, NetworkMembership, NetworkOrigin,
+        },
+        port_scopes::is_public,
     },
     config_copies::label,
     port_claims::{ClaimScope, LOOPBACK_PORTS_ANNOTATION, PORTS_HELD, PortClaim, PortSet, format_ports},
@@ -57,8 +61,8 @@ pub fn confined(before: &View, view: &View, namespace: &Object, level: &str) -> 
         return value;
     }
 
-    for membership in shared_networks(view, name) {
-        set_field(&mut value, ["metadata", "labels", &membership.label()], json!("true"));
+    for network in shared_networks(view, name) {
+        set_field(&mut value, ["metadata", "labels", &format!("{NETWORK_LABEL_PREFIX}{network}")], json!("true"));
     }
 
     let ports = published_ports(view, name);
@@ -112,11 +116,14 @@ fn describe(pod: &Value, level: &str) -> Option<String> {
         let number = find_number(port, "hostPort").filter(|number| *number != 0)?;
         Some(match find_text(port, "hostIP") {
             _ if !is_compose => format!("publish port {number} with a Service instead"),
+            Some("0.0.0.0") | None => format!("remove `mode: host` from port {number}"),
+            Some(address) if address.parse().is_ok_and(|address| is_public(&address)) => {
+                format!("replace the address in {address}:{number} with 0.0.0.0")
+            }
             // Without an address, these two are public.
             Some(address) if [80, 443].contains(&number) => {
                 format!("replace {address}:{number} with another port, without an address, which is private")
             }
-            Some("0.0.0.0") | None => format!("remove `mode: host` from port {number}"),
             Some(address) => format!("remove the address from {address}:{number}, which leaves the port private"),
         })
     });
@@ -134,7 +141,7 @@ fn describe(pod: &Value, level: &str) -> Option<String> {
 
 /// Returns the networks that the namespace shares on purpose. Copies of a project also have its default network's name
 /// in common, so such a network counts only if another namespace asks for it.
-fn shared_networks(view: &View, namespace: &str) -> Vec<NetworkMembership> {
+fn shared_networks(view: &View, namespace: &str) -> BTreeSet<String> {
     let joined = |service: &Object| {
         NetworkMembership::parse_list(service.meta.annotations.get(JOINED_NETWORKS_ANNOTATION).unwrap_or_default())
     };
@@ -143,7 +150,13 @@ fn shared_networks(view: &View, namespace: &str) -> Vec<NetworkMembership> {
     let shared: BTreeSet<String> = all.filter(|it| it.origin != NetworkOrigin::Project).map(|it| it.network).collect();
 
     let own = view.objects(&SERVICES, Some(namespace)).flat_map(|service| joined(service));
-    own.filter(|membership| shared.contains(&membership.network)).collect()
+    let mut networks: BTreeSet<String> = own.map(|it| it.network).filter(|network| shared.contains(network)).collect();
+
+    // A pod from a manifest joins a network with a label.
+    for pod in view.objects(&PODS, Some(namespace)).filter(|pod| project_of(&pod.meta.labels).is_none()) {
+        networks.extend(networks_of(pod.meta.labels.keys()).map(str::to_owned));
+    }
+    networks
 }
 
 /// Returns the ports that the Compose projects of a namespace hold at the nodes' addresses.

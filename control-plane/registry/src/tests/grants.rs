@@ -139,8 +139,12 @@ fn a_namespace_keeps_its_shared_networks_and_loopback_ports() {
         "lastTransitionTime": "2026-11-23T10:00:00Z",
     });
     world.merge("services/web/status", json!({"status": {"conditions": [held]}})).unwrap();
+    let mut scraper = pod("scraper");
+    set_field(&mut scraper, ["metadata", "labels"], json!({"network.compose.copepod.io/wiki-default": "true"}));
+    world.create("pods", scraper).unwrap();
     grant(&mut world).unwrap();
 
+    assert_eq!(label(&world, "network.compose.copepod.io/wiki-default").as_deref(), Some("true"));
     assert_eq!(label(&world, "network.compose.copepod.io/edge").as_deref(), Some("true"));
     assert_eq!(label(&world, "network.compose.copepod.io/shop-default"), None, "a copy has this name too");
     let namespace = world.get("namespaces/default").unwrap();
