@@ -18,7 +18,7 @@ use std::{
 
 use copepod_api::{
     CollectMap, FromJson, Key, Object, Plan, Request, RequestAction, Resource, Status, Timestamp, User,
-    compose::tracked_files::FileVersions,
+    compose::{LITERALS_ANNOTATION, tracked_files::FileVersions},
     config_copies::{self, COPY_OF, ConfigPins, PINS, ROLL_ON_CHANGE},
     json::set_field,
     k8s_openapi::api::core::v1::{ConfigMap, PodTemplateSpec, Secret},
@@ -280,6 +280,10 @@ fn new_copy(view: &View, workload: &Object, original: &Object, mut object: Value
             "annotations": {COPY_OF: original.key.name(), LAST_SEEN: "true"},
         }),
     );
+    // Without it, ordinary words such as `production` would be masked in the pods' output.
+    if let Some(literals) = original.meta.annotations.get(LITERALS_ANNOTATION) {
+        set_field(&mut object, ["metadata", "annotations", LITERALS_ANNOTATION], literals.into());
+    }
     let of = if *resource == SECRETS { Request::of::<Secret> } else { Request::of::<ConfigMap> };
     (suffix, of(&user(), namespace, &name, "", RequestAction::Create { object }))
 }

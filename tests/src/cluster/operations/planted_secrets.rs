@@ -108,7 +108,7 @@ fn no_output_alert_event_report_or_view_response_has_a_planted_secret() {
     shop.fails_with_excerpt("apply");
     shop.ok("env set FAILING=no");
     shop.ok("apply");
-    assert!(shop.ok("plan").contains("no changes"));
+    assert!(shop.ok("plan").contains("nothing would change"));
 
     // The rollback deletes the pod, and restores the Secrets. Only the failed release has this password then.
     shop.fails_with_excerpt("env set DB_PASSWORD=m4rk3d-second FAILING=web");
