@@ -6,9 +6,11 @@
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    compose::{SERVICE_LABEL, pod_template},
-    config_copies::COMPOSE_HASH,
+    compose::{LITERALS_ANNOTATION, SERVICE_LABEL, pod_template},
+    config_copies::{self, COMPOSE_HASH, ROLL_ON_CHANGE},
     json::{find_text, list_at, set_field, text_at},
+    resource::SECRETS,
+    rollouts::AUTO_ROLLBACK,
 };
 use serde_json::Value;
 use sha2::Digest;
@@ -47,6 +49,27 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod) {
 
     let hash = if stays_unsalted { unsalted } else { short_hash(&salted.finalize()) };
     pod.annotate(COMPOSE_HASH, &hash);
+}
+
+/// Gives each revision of a workload its own copy of the Secrets with literals. An old pod that restarts during a failed
+/// rollout would otherwise get the new values, and `rollout undo` would not revert them.
+pub(super) fn pin_literals(project: &Project, pod: &Pod, metadata: &mut Value) {
+    let is_decided = [ROLL_ON_CHANGE, AUTO_ROLLBACK].iter().any(|name| metadata["annotations"][name].is_string());
+    let own = |name: &str| project.objects.iter().find(|((_, own_name), _)| own_name == name).map(|(_, it)| &it.object);
+
+    // With the annotation, a release would no longer restart the pod for a change of an external file.
+    let sources = list_at(&pod.spec, "volumes").iter().flat_map(|volume| list_at(volume, "projected.sources"));
+    let mut mounted = sources.filter_map(|it| find_text(it, "secret.name").or(find_text(it, "configMap.name")));
+    if project.options.is_portable || is_decided || mounted.any(|name| own(name).is_none()) {
+        return;
+    }
+
+    let mut names = secret_names(&pod.spec);
+    names.retain(|name| own(name).is_some_and(|it| it["metadata"]["annotations"][LITERALS_ANNOTATION].is_string()));
+    if !names.is_empty() {
+        let labels: Vec<String> = names.into_iter().map(|name| config_copies::label(&SECRETS, name)).collect();
+        set_field(metadata, ["annotations", ROLL_ON_CHANGE], labels.join(",").into());
+    }
 }
 
 pub fn salt_of(secret: &Value) -> Option<&str> {

@@ -67,6 +67,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, mut pod: Pod<'a>) -> Checked {
         annotate_restarts(project, &mut pod)?;
     }
     failure_action(project, service, is_global, &mut metadata)?;
+    configuration_hash::pin_literals(project, &pod, &mut metadata);
     spec[if is_global { "updateStrategy" } else { "strategy" }] = strategy(&pod, is_global)?;
     // Without a number, `scale` and autoscalers keep theirs.
     if let Some(replicas) = replicas(service)?.filter(|_| !is_global) {

@@ -94,6 +94,21 @@ fn view_cannot_read_a_literal_and_its_change_replaces_the_pod() {
 }
 
 #[test]
+fn each_revision_gets_a_copy_of_its_literals() {
+    for (keys, expected) in [
+        ("environment: {A: a}", json!("secret/shop-web-env")),
+        ("environment: {A: $P}", Value::Null),
+        ("environment: {A: a}, deploy: {labels: {copepod.io/roll-on-change: 'false'}}", json!("false")),
+        ("environment: {A: a}, configs: [other]", Value::Null),
+    ] {
+        let file = format!("services: {{web: {{image: web, {keys}}}}}\nconfigs: {{other: {{external: true}}}}");
+        let all = objects(&file, "one", None, &[]);
+        let deployment = all.iter().find(|it| it["kind"] == "Deployment").unwrap();
+        assert_eq!(deployment["metadata"]["annotations"]["copepod.io/roll-on-change"], expected, "{keys}");
+    }
+}
+
+#[test]
 fn the_spec_lists_a_literal_home_by_name() {
     assert_eq!(container(&web("environment: {HOME: /data}", ""))["env"][0]["name"], "HOME");
 }
