@@ -98,8 +98,8 @@ pub struct DeployPlan {
     pub images: ImageDigests,
     /// The live objects that are known to contain no value of a variable, by kind and name.
     pub without_values: BTreeSet<(String, String)>,
-    /// The changed values under `environment` that may be shown, by the kind and name of their workload.
-    pub literal_changes: BTreeMap<(String, String), Vec<literals::LiteralChange>>,
+    /// The changed values under `environment` that may be shown.
+    pub literal_changes: literals::LiteralChanges,
     /// The manifests are for Kubernetes, so their probes and hooks may contain the values of variables.
     pub is_portable: bool,
 }

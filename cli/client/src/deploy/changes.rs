@@ -166,7 +166,8 @@ async fn roll_back(
 
     let variables = plan.variable_lines();
     let request = ApplyRequest { dry_run: mode == ChangeMode::DryRun, ..plan.request };
-    let response = client.transact(&request).await?.map_err(|status| refused_release(&status))?;
+    let mut response = client.transact(&request).await?.map_err(|status| refused_release(&status))?;
+    secret_fields::add_literals(&mut response.results, &plan.literal_changes);
 
     let warnings = response.release.iter().flat_map(|release| release.warnings.clone()).collect();
     let mut downtime = Vec::new();

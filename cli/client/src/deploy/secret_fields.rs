@@ -16,20 +16,21 @@ use copepod_api::{
 };
 use copepod_project::plan::{
     DeployPlan,
-    literals::{HIDDEN, LiteralChange},
+    literals::{HIDDEN, LiteralChanges},
 };
 use serde_json::{Value, json};
 
 /// Hides values in the server's response to the transaction of a plan.
 pub fn hide_in_results(results: &mut [ApplyResult], plan: &DeployPlan) {
     let converted = converted(plan);
-    for ApplyResult { place, fields, .. } in results {
-        if let Some(object) = converted.get(&[&*place.plural, &*place.namespace, &*place.name])
-            && let Some(fields) = fields.as_array_mut()
-        {
-            object.revise(fields, plan.is_portable);
+    for ApplyResult { place, fields, .. } in results.iter_mut() {
+        if let Some(&may_have_values) = converted.get(&[&*place.plural, &*place.namespace, &*place.name]) {
+            for field in fields.as_array_mut().into_iter().flatten() {
+                hide_field(field, may_have_values, plan.is_portable);
+            }
         }
     }
+    add_literals(results, &plan.literal_changes);
 }
 
 /// Does the same for the changes of a forecast.
@@ -37,43 +38,36 @@ pub fn hide<'a>(changes: impl Iterator<Item = &'a mut Value>, plan: &DeployPlan)
     let converted = converted(plan);
     for change in changes {
         let place = ["plural", "namespace", "name"].map(|field| text_at(change, field));
-        let Some(object) = converted.get(&place) else { continue };
+        let Some(&may_have_values) = converted.get(&place) else { continue };
+        let literals = literal_fields(&plan.literal_changes, place[0], place[2]);
 
-        let mut fields = json::list_at(change, "fields").to_vec();
-        object.revise(&mut fields, plan.is_portable);
-        if !fields.is_empty() {
+        json::each(change, "fields").for_each(|field| hide_field(field, may_have_values, plan.is_portable));
+        if !literals.is_empty() {
+            let fields = [json::list_at(change, "fields").to_vec(), literals].concat();
             json::set(change, "fields", fields);
         }
     }
 }
 
-/// What a plan knows of an object from a Compose file.
-#[derive(Clone, Copy)]
-struct ConvertedObject<'a> {
-    /// Whether the live object may have the values of variables inline.
-    may_have_values: bool,
-    literal_changes: &'a [LiteralChange],
-}
-
-impl ConvertedObject<'_> {
-    fn revise(self, fields: &mut Vec<Value>, is_portable: bool) {
-        for field in fields.iter_mut() {
-            hide_field(field, self.may_have_values, is_portable);
+/// Adds the changed literals to the workloads that a dry run would change.
+pub fn add_literals(results: &mut [ApplyResult], changes: &LiteralChanges) {
+    for ApplyResult { place, fields, .. } in results {
+        if let Some(fields) = fields.as_array_mut() {
+            fields.extend(literal_fields(changes, &place.plural, &place.name));
         }
-        fields.extend(self.literal_changes.iter().map(|change| json!(change)));
     }
 }
 
-/// Returns the objects from Compose files, by their plural, namespace and name.
-fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], ConvertedObject<'_>> {
+fn literal_fields(changes: &LiteralChanges, plural: &str, name: &str) -> Vec<Value> {
+    changes.get(&(plural.to_owned(), name.to_owned())).into_iter().flatten().map(|change| json!(change)).collect()
+}
+
+/// Returns whether each object from a Compose file may have values inline, by its plural, namespace and name.
+fn converted(plan: &DeployPlan) -> BTreeMap<[&str; 3], bool> {
     let mut converted = BTreeMap::new();
     for manifest in plan.manifests.iter().filter(|manifest| manifest.is_of_compose()) {
-        let key = (manifest.kind.name.to_string(), manifest.name.clone());
-        let object = ConvertedObject {
-            may_have_values: !plan.without_values.contains(&key),
-            literal_changes: plan.literal_changes.get(&key).map(Vec::as_slice).unwrap_or_default(),
-        };
-        converted.insert([&*manifest.kind.plural, &*manifest.namespace, &*manifest.name], object);
+        let may_have_values = !plan.without_values.contains(&(manifest.kind.name.to_string(), manifest.name.clone()));
+        converted.insert([&*manifest.kind.plural, &*manifest.namespace, &*manifest.name], may_have_values);
     }
     converted
 }

@@ -92,6 +92,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     let plan = decide().await?;
     let trial = ApplyRequest { dry_run: true, ..plan.request.clone() };
     let mut answer = send(&preview, &trial).await?;
+    deploy::secret_fields::add_literals(&mut answer.results, &plan.literal_changes);
     let mut hazards = preview.consent().unaccepted();
 
     let mut pending = None;

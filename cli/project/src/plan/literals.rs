@@ -12,6 +12,8 @@ use copepod_compose::{ContainerValue, container_values};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::conversion::built_in_kind;
+
 /// What a plan shows instead of a value that may be secret.
 pub const HIDDEN: &str = "(hidden)";
 
@@ -23,11 +25,14 @@ pub struct LiteralChange {
     after: Option<String>,
 }
 
-/// Returns the changes of each workload among `objects`, by its kind and name.
-pub(super) fn changes(objects: &[Value], live: &[Value]) -> BTreeMap<(String, String), Vec<LiteralChange>> {
+/// The changes of each workload, by its plural and name.
+pub type LiteralChanges = BTreeMap<(String, String), Vec<LiteralChange>>;
+
+/// Compares the workloads of Compose services among `objects` with those that are `live`.
+pub(super) fn changes(objects: &[Value], live: &[Value]) -> LiteralChanges {
     let mut all = BTreeMap::new();
-    for workload in objects.iter().filter(|object| pod_template(object).is_object()) {
-        let Some(previous) = predecessor(workload, live) else { continue };
+    for workload in objects.iter().filter(|it| pod_template(it)["metadata"]["labels"][SERVICE_LABEL].is_string()) {
+        let (Some(previous), Some(kind)) = (predecessor(workload, live), built_in_kind(workload)) else { continue };
 
         let mut changes = Vec::new();
         for container in list_at(pod_template(workload), "spec.containers") {
@@ -37,7 +42,7 @@ pub(super) fn changes(objects: &[Value], live: &[Value]) -> BTreeMap<(String, St
             }
         }
         if !changes.is_empty() {
-            all.insert((text_at(workload, "kind").to_owned(), text_at(workload, "metadata.name").to_owned()), changes);
+            all.insert((kind.plural.to_string(), text_at(workload, "metadata.name").to_owned()), changes);
         }
     }
     all

@@ -17,7 +17,7 @@ use copepod_api::{
 use copepod_compose::VariablesByService;
 use serde::Deserialize;
 
-use super::{DeployIntent, DeployPlan, plan};
+use super::{DeployIntent, DeployPlan, literals, plan};
 use crate::{
     Decided, ProjectError, Undecided,
     checkout::ProjectCheckout,
@@ -47,6 +47,7 @@ pub struct RollbackPlan {
     /// The variables that return to the state that they had in the target.
     pub reverted: BTreeSet<String>,
     pub hazards: Vec<Hazard>,
+    pub literal_changes: literals::LiteralChanges,
 }
 
 impl RollbackPlan {
@@ -87,6 +88,9 @@ pub fn plan_rollback(target: &Release, must_keep: bool, facts: &ProjectFacts) ->
     let mut restored = StoredVariables::default();
     if let Some(content) = facts.content(target)? {
         restored = StoredVariables::from_objects(&current.name, &content.manifests)?;
+        if let Some(released) = facts.content(live)? {
+            plan.literal_changes = literals::changes(&content.manifests, &released.manifests);
+        }
     }
 
     let replay = ReleaseReplay::read(target, facts)?;
