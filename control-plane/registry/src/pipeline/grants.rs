@@ -3,7 +3,7 @@
 //! A role that can run pods gives its namespace the Pod Security level `baseline`, unless it has a level. The decision
 //! follows the last request, so the order of a transaction's objects does not matter. Kubernetes clients are not affected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_access::{
     CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GrantExposure, PodGrant, ROLE_BINDINGS, ROLES, identities::USERS,
@@ -18,6 +18,7 @@ use copepod_api::{
     resource::NAMESPACES,
 };
 use copepod_store::View;
+use serde_json::Value;
 
 use super::{level_changes, store_update};
 use crate::{
@@ -34,6 +35,16 @@ pub fn confine(
     requests: &[Request],
     replies: &mut [WriteResponse],
 ) -> StatusResult<()> {
+    for request in requests.iter().filter(|it| it.options.purpose.is_some() && it.target.resource == NAMESPACES) {
+        let name = &*request.target.name;
+        if let Some(kept) = kept_level(before, &txn.view, name) {
+            store_namespace(txn, name, &kept)?;
+            if let Some(reply) = replies.last_mut() {
+                reply.warnings.push(format!("the namespace {name} keeps its Pod Security level, because it has users"));
+            }
+        }
+    }
+
     let writes = requests.iter().zip(replies.iter()).filter(|(request, _)| may_grant(request));
     let written: Vec<Key> = writes.filter_map(|(_, reply)| Some(reply.object.as_ref()?.key.clone())).collect();
     if written.iter().all(|key| key.resource == NAMESPACES && level(before, key.name()) == level(&txn.view, key.name()))
@@ -44,18 +55,15 @@ pub fn confine(
     let is_command = requests.iter().any(|request| request.options.field_manager == GRANT_MANAGER);
     for (name, level) in levels_to_set(before, &txn.view, &written, is_command)? {
         let key = Key::new(NAMESPACES, "", name.as_str());
-        let catalog = Catalog::of(&txn.view);
-        let (Some(live), Some(entry)) = (txn.view.object(&key).cloned(), catalog.entry(&NAMESPACES, "v1")) else {
-            continue;
-        };
+        let Some(live) = txn.view.object(&key) else { continue };
 
         let obstacles = level_changes::obstacles(&txn.view, &name, &level);
         if !obstacles.is_empty() {
             return Err(violated(&name, &level, &obstacles, is_command));
         }
 
-        let confined = level_changes::confined(before, &txn.view, &live, &level);
-        store_update(txn, entry, &LiveObject::whole(live), &confined)?;
+        let confined = level_changes::confined(before, &txn.view, live, &level);
+        store_namespace(txn, &name, &confined)?;
 
         // A user who patches the label needs no confirmation.
         if let Some(reply) = replies.last_mut().filter(|_| is_command || !written.contains(&key)) {
@@ -63,6 +71,28 @@ pub fn confine(
         }
     }
     Ok(())
+}
+
+fn store_namespace(txn: &mut WriteTxn<'_>, name: &str, new: &Value) -> StatusResult<()> {
+    let catalog = Catalog::of(&txn.view);
+    let entry = catalog.entry(&NAMESPACES, "v1").ok_or_else(Status::no_such_path)?;
+    let live = txn.get(&NAMESPACES, "", name).cloned().ok_or_else(|| Status::not_found(&NAMESPACES, name))?;
+    store_update(txn, entry, &LiveObject::whole(live), new).map(drop)
+}
+
+/// Returns the namespace with its previous level, if an apply or an undo has dropped that while people still have roles.
+fn kept_level(before: &View, after: &View, name: &str) -> Option<Value> {
+    if level(before, name)? == "privileged" || level(after, name).is_some() || !has_people(&PodGrant::all(after), name)
+    {
+        return None;
+    }
+
+    let key = Key::new(NAMESPACES, "", name);
+    Some(level_changes::with_confinement_of(before.object(&key)?, after.object(&key)?))
+}
+
+fn has_people(grants: &BTreeSet<PodGrant>, namespace: &str) -> bool {
+    grants.iter().any(|grant| grant.is_for_people() && grant.binding.namespace() == namespace)
 }
 
 /// A rollback or an undo restores what was there, and must not be blocked in an emergency.
@@ -114,8 +144,7 @@ fn levels_to_set(
             continue;
         };
 
-        let had_people = old.iter().any(|grant| grant.is_for_people() && grant.binding.namespace() == name);
-        if is_command || previous.is_none() && had_people {
+        if is_command || previous.is_none() && has_people(&old, name) {
             levels.insert(name.to_owned(), chosen.to_owned());
         }
     }

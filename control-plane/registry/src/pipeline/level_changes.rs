@@ -72,6 +72,21 @@ pub fn confined(before: &View, view: &View, namespace: &Object, level: &str) -> 
     value
 }
 
+/// Returns a namespace with the level, networks and loopback ports of its previous version.
+pub fn with_confinement_of(previous: &Object, namespace: &Object) -> Value {
+    let mut value = namespace.to_value();
+    for key in previous.meta.labels.keys() {
+        if key == ENFORCED_LEVEL_LABEL || key.starts_with(NETWORK_LABEL_PREFIX) {
+            set_field(&mut value, ["metadata", "labels", key], json!(previous.meta.labels.get(key)));
+        }
+    }
+
+    if let Some(ports) = previous.meta.annotations.get(LOOPBACK_PORTS_ANNOTATION) {
+        set_field(&mut value, ["metadata", "annotations", LOOPBACK_PORTS_ANNOTATION], json!(ports));
+    }
+    value
+}
+
 /// Excludes what has ended, and the ReplicaSets of Deployments, most of which are history.
 fn may_run(object: &Object) -> bool {
     let resource = &object.key.resource;

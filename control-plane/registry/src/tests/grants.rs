@@ -1,6 +1,6 @@
 //! The Pod Security level that a grant gives its namespace.
 
-use copepod_api::{Patch, Request, RequestAction, Status};
+use copepod_api::{DeleteOptions, Patch, Request, RequestAction, Revision, Status, request::TxnPurpose};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, deployment, pod, request, service};
@@ -83,6 +83,22 @@ fn a_grant_keeps_a_level_that_is_chosen_before_or_with_it() {
         world.all(&[binding("copepod", "default", "edit", "User"), labelling("copepod", level)]).unwrap();
         assert_eq!(label(&world, LEVEL).as_deref(), Some(level));
     }
+}
+
+#[test]
+fn an_undo_removes_the_level_only_with_the_last_grant() {
+    let mut world = cluster();
+    grant(&mut world).unwrap();
+    let patch = Patch::Merge(json!({"metadata": {"labels": {LEVEL: null}}}));
+    let mut undo = request("namespaces/default", RequestAction::Patch { patch });
+    undo.options.purpose = Some(TxnPurpose::Undo(Revision(1)));
+
+    world.one(undo.clone()).unwrap();
+    assert_eq!(label(&world, LEVEL).as_deref(), Some("baseline"));
+
+    world.delete("rolebindings/edit", DeleteOptions::default()).unwrap();
+    world.one(undo).unwrap();
+    assert_eq!(label(&world, LEVEL), None);
 }
 
 #[test]
