@@ -64,7 +64,7 @@ pub fn keep(
 
     let names = Vec::from_iter(PublishedRange::all(&reopened).map(PublishedRange::describe)).join(", ");
     (!by_service.is_empty())
-        .then(|| format!("{names} stays closed to the Internet; to publish it again, apply a file that says so"))
+        .then(|| format!("the Internet still cannot reach {names}; only an apply publishes a port again"))
 }
 
 /// Removes the scopes from a Service that a client has converted again, if the recorded one is from before 0.6.0. Its

@@ -4,6 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, Object,
+    compose::{
+        port_scopes::is_public,
+        published_ports::{PortReach, PublishedPort},
+    },
     json::{find_number, find_text, list_at, map_at, text, text_at},
     resource::{INGRESSES, SERVICES},
 };
@@ -46,12 +50,14 @@ pub(super) fn all<'a>(question: &StatusQuestion<'a>, workloads: &[Workload<'a>])
         let service = object.to_value();
         let backends = selected_by(&service, workloads::in_namespace(workloads, object.key.namespace()));
         if text_at(&service, "spec.type") == "LoadBalancer" {
-            let port = list_at(&service, "spec.ports").first().and_then(|port| find_number(port, "port"));
-            let url = address(&service).zip(port).map(|(host, port)| format!("{}:{port}", bracketed(host)));
+            // With a local traffic policy, only the nodes of ready pods are listed. Missing pods have their own alerts.
+            let mut own = workloads::in_namespace(workloads, object.key.namespace()).iter();
+            let awaits_pod = text_at(&service, "spec.externalTrafficPolicy") == "Local"
+                && !own.any(|workload| workload.pods.ready > 0 && backends.contains(&workload.object.key));
             load_balancers.push(Entrance {
                 object,
-                is_published: url.is_some(),
-                url,
+                is_published: address(&service).is_some() || awaits_pod,
+                url: balancer_url(&service),
                 workloads: backends.clone(),
                 is_unclaimed: false,
             });
@@ -125,6 +131,16 @@ fn selected_by(service: &Value, workloads: &[Workload<'_>]) -> Vec<Key> {
         selector.iter().all(|(label, value)| workload.pod_labels.get(*label).map(String::as_str) == value.as_str())
     });
     selected.map(|workload| workload.object.key.clone()).collect()
+}
+
+/// Returns the first address and port of a load balancer. A private port does not answer at a public address.
+fn balancer_url(service: &Value) -> Option<String> {
+    let host = address(service)?;
+    let is_private_host = host.parse().is_ok_and(|address| !is_public(&address));
+
+    let ports = PublishedPort::of_service(service);
+    let port = ports.iter().find(|port| is_private_host || port.reach() != PortReach::Private)?;
+    Some(format!("{}:{}", bracketed(host), port.number()?))
 }
 
 /// Returns the Services of an Ingress, each with its URL.

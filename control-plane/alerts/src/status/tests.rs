@@ -87,6 +87,23 @@ fn a_port_that_is_public_since_before_the_upgrade_is_a_problem() {
 }
 
 #[test]
+fn a_private_port_has_no_url_at_a_public_address() {
+    for (address, expected) in [("10.0.0.5", "10.0.0.5:5432"), ("203.0.113.5", "203.0.113.5:25")] {
+        let labels = json!({"app": "db"});
+        let service = json!({
+            "metadata": {"annotations": {"compose.copepod.io/port-scopes": "private: 5432/TCP"}},
+            "spec": {"type": "LoadBalancer", "selector": labels, "ports": [{"port": 5432}, {"port": 25}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": address}]}},
+        });
+        let deployment = json!({"spec": {"replicas": 1, "template": {"metadata": {"labels": labels}}}});
+        let objects = [object("Service", "db", service), object("Deployment.apps", "db", deployment)];
+
+        let status = overview(&View::restore(Revision(1), at(0), objects), Vec::new());
+        assert_eq!(status.applications[0].urls, [expected]);
+    }
+}
+
+#[test]
 fn a_crash_loop_without_a_site_is_critical_after_five_minutes_without_a_ready_pod() {
     for (n_ready, second, expected) in
         [(0, 290, StatusVerdict::Warning), (0, 300, StatusVerdict::Critical), (1, 300, StatusVerdict::Warning)]

@@ -164,6 +164,9 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
     let mut printed = PrintedAddresses::default();
     let mut wait = Wait::new(client, "the addresses").timeout(timeout.max(WAIT_MAX));
     for manifest in manifests.iter().filter(is_public) {
+        if ports::awaits_pod(client, manifest).await {
+            continue;
+        }
         let mut watched = Watched::object(client.api_for(manifest), &manifest.name);
         let object = loop {
             wait.next([&mut watched]).await?;

@@ -67,6 +67,19 @@ pub async fn print_all(client: &Client, manifests: &[ObjectManifest], printed: &
     }
 }
 
+/// Returns whether a Compose Service gets no address now, because it follows the pods of a service that is stopped.
+pub async fn awaits_pod(client: &Client, manifest: &ObjectManifest) -> bool {
+    let service = manifest.value();
+    let is_local = manifest.is_of_compose() && text_at(&service, "spec.externalTrafficPolicy") == "Local";
+    let Some(port) = PublishedPort::of_service(&service).pop().filter(|_| is_local) else { return false };
+    matches!(ready_pod(client, &manifest.namespace, &port.service).await, Ok(None))
+}
+
+async fn ready_pod(client: &Client, namespace: &str, service: &str) -> CliResult<Option<Value>> {
+    let selector = ListParams::default().labels(&format!("{SERVICE_LABEL}={service}"));
+    Ok(client.api::<Pod>(namespace).list(selector).await?.into_iter().find(is_ready))
+}
+
 /// Returns the Services and the workloads of Compose projects.
 fn by_namespace(manifests: &[ObjectManifest]) -> BTreeMap<&str, (Vec<Value>, Vec<Value>)> {
     let mut objects: BTreeMap<&str, (Vec<Value>, Vec<Value>)> = BTreeMap::new();
@@ -92,9 +105,7 @@ async fn locate(client: &Client, namespace: &str, port: &PublishedPort, services
     }
 
     // Not every user may read pods or nodes.
-    let selector = ListParams::default().labels(&format!("{SERVICE_LABEL}={}", port.service));
-    let pods = client.api::<Pod>(namespace).list(selector).await;
-    let Some(pod) = pods.unwrap_or_default().into_iter().find(is_ready) else { return Ok(PortPlace::default()) };
+    let Ok(Some(pod)) = ready_pod(client, namespace, &port.service).await else { return Ok(PortPlace::default()) };
     let name = text_at(&pod, "spec.nodeName");
     let node = client.api::<Node>(None).get(name).await?.unwrap_or_default();
     if simulation::is_simulated_runtime(&node["status"]["nodeInfo"]["containerRuntimeVersion"]) {
