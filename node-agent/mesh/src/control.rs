@@ -69,6 +69,9 @@ pub struct MeshReport {
 pub struct MeshPeerReport {
     pub name: String,
     pub path: MeshPath,
+    /// The direct path is known to work in both directions.
+    #[serde(default)]
+    pub is_two_way: bool,
     pub handshake_seconds_ago: Option<u64>,
     pub mtu: u32,
 }

@@ -28,6 +28,9 @@ const RESET_AT: u32 = 7;
 /// The steps are repeated after so many. WireGuard's own 18 retries stay below that, so a dead peer is left alone.
 const AGAIN_AT: u32 = 40;
 
+/// The ticks without a relayed datagram after which a peer that is heard must be sending directly.
+const UNRELAYED_TICKS: u32 = 10;
+
 /// Copies are sent for longer than a round trip: each datagram that arrives only through the relay leads back there.
 const COPY_FOR: Duration = Duration::from_millis(500);
 const COPY_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -57,7 +60,9 @@ pub struct PeerPath {
     /// Where the peer was last reached directly.
     pub last_direct: Option<SocketAddr>,
     /// Since the last tick a probe was sent, or the relay brought a datagram.
-    pub expects_answer: bool,
+    expects_answer: bool,
+    /// Ticks since the relay brought a datagram.
+    unrelayed: u32,
     unanswered: u32,
     /// Ticks since the peer was heard; `None` if it never was.
     silent: Option<u32>,
@@ -87,6 +92,15 @@ impl PeerPath {
         self.silent.is_some_and(|silent| silent < ticks)
     }
 
+    /// A direct copy proves only one direction. But the peer leaves the relay only when it has got a direct packet too.
+    pub fn is_two_way(&self) -> bool {
+        self.direct().is_some() && self.unrelayed >= UNRELAYED_TICKS && self.was_heard_within(UNRELAYED_TICKS / 2)
+    }
+
+    pub fn record_relayed(&mut self) {
+        (self.expects_answer, self.unrelayed) = (true, 0);
+    }
+
     pub fn is_broken(&self) -> bool {
         self.unanswered > RESET_AT && self.unused < IDLE_TICKS
     }
@@ -94,6 +108,7 @@ impl PeerPath {
     pub fn tick(&mut self, stats: WireguardPeerStats) -> PathStep {
         let before = std::mem::replace(&mut self.stats, stats);
         let has_tried = std::mem::take(&mut self.expects_answer) || stats.sent > before.sent;
+        self.unrelayed = self.unrelayed.saturating_add(1);
         self.last_direct = self.direct().or(self.last_direct);
         self.busy = self.busy.saturating_add((stats.sent.saturating_sub(before.sent) > BUSY_BYTES).into());
         if stats.received > before.received {
@@ -200,6 +215,21 @@ mod tests {
     fn the_mtu_is_checked_again_after_large_packets_although_small_ones_are_answered() {
         let is_checked = |traffic| steps(true, traffic).1.take_mtu_doubt();
         assert_eq!(["bbbbbbbbbbbb", "LLbb", "LLbLbbbLbbbbbbbL"].map(is_checked), [false, false, true]);
+    }
+
+    #[test]
+    fn a_direct_path_works_both_ways_only_when_the_peer_has_left_the_relay() {
+        // Something arrives directly in each tick. In those with an `r`, the relay brings it too.
+        for (ticks, expected) in [("r..r..r..r..r.", false), ("r....", false), ("r..r..........", true)] {
+            let mut path = PeerPath::default();
+            for (received, tick) in (1..).zip(ticks.chars()) {
+                if tick == 'r' {
+                    path.record_relayed();
+                }
+                path.tick(WireguardPeerStats { endpoint: Some(([192, 0, 2, 1], 8473).into()), received, ..path.stats });
+            }
+            assert_eq!(path.is_two_way(), expected, "{ticks}");
+        }
     }
 
     #[test]

@@ -173,7 +173,8 @@ impl Mesh {
             peer.is_absent = peer.server.is_none();
             return;
         }
-        (peer.server, peer.is_absent, peer.path.expects_answer) = (current.or(Some(server)), false, true);
+        (peer.server, peer.is_absent) = (current.or(Some(server)), false);
+        peer.path.record_relayed();
         let _ = peer.socket.send_to(&datagram.data, (Ipv4Addr::LOCALHOST, PORT)).await;
     }
 
@@ -223,7 +224,8 @@ impl Mesh {
             };
             let handshake_seconds_ago = peer.path.stats.handshake.map(|at| at.elapsed().unwrap_or_default().as_secs());
             let (name, mtu) = (peer.config.name.clone(), peer.mtu.load(Ordering::Relaxed));
-            MeshPeerReport { name, path, handshake_seconds_ago, mtu }
+            let is_two_way = peer.path.is_two_way() && self.relays.error().is_none();
+            MeshPeerReport { name, path, is_two_way, handshake_seconds_ago, mtu }
         });
         MeshReport { node: Some(self.node.clone()), peers: peers.collect(), relay_error: self.relays.error() }
     }

@@ -169,10 +169,10 @@ impl MeshManager {
         split
     }
 
-    /// The peers that have recently been heard without a relay.
+    /// The peers whose direct path works in both directions.
     pub fn direct_peers(&self) -> Vec<String> {
         let status = self.status.borrow();
-        let direct = status.report.peers.iter().filter(|peer| matches!(peer.path, MeshPath::Direct(_)));
+        let direct = status.report.peers.iter().filter(|peer| peer.is_two_way);
         direct.map(|peer| peer.name.clone()).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Moves the pairs of an upgraded cluster from plain text to WireGuard, each after a direct handshake.
 //!
 //! Their firewalls may not admit WireGuard, and a relay is too slow to carry what a plain path has carried. So the node
-//! starts handshakes while pods still use the plain routes, and publishes the peers that have not answered directly.
+//! starts handshakes while pods still use the plain routes, and publishes the peers that have no direct path yet.
 //! Both nodes of a pair switch when they see that one of them no longer lists the other.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

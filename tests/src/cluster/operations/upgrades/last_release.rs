@@ -59,9 +59,10 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     }
 
     // The switch to WireGuard resets connections between nodes, so a firewall holds it back until the traffic ends.
+    // The first node stays open, so its pairs work in one direction, which must not be enough.
     let closed =
         "table ip closed { chain c { type filter hook input priority -10; iifname eth0 udp dport 8473 drop; }; }";
-    NODES.iter().for_each(|node| cluster.in_namespace(node, &["nft", closed]));
+    NODES[1..].iter().for_each(|node| cluster.in_namespace(node, &["nft", closed]));
 
     let lookups = Lookups::start(&cluster, &NODES);
     has(&cluster.ok(&["upgrade", "finalize"]), &format!("now at level {}", ClusterLevel::NEWEST));
@@ -72,7 +73,7 @@ fn the_last_release_is_upgraded_rolled_back_upgraded_and_finalized_under_load() 
     socket.check();
     println!("{}; {}", lookups.end(), traffic.end(&cluster));
 
-    NODES.iter().for_each(|node| cluster.in_namespace(node, &["nft", "delete table ip closed"]));
+    NODES[1..].iter().for_each(|node| cluster.in_namespace(node, &["nft", "delete table ip closed"]));
     cluster.until("the pairs switch to WireGuard", || {
         let why = cluster.ok(&["why", "node/n1"]);
         why.lines().filter(|line| line.contains("WireGuard") && line.contains("IPv4 ok")).count() == NODES.len() - 1
