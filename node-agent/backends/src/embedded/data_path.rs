@@ -16,7 +16,7 @@ use copepod_api::{
     CollectMap,
     compose::port_scopes::{PortScope, PortScopes},
     network_limits::{SERVICE_ENTRIES, service_cost},
-    port_claims::{PortSet, format_ports},
+    port_claims::{PortSet, ProtocolPort, format_ports},
 };
 use copepod_base::addresses;
 use copepod_interfaces::{
@@ -32,7 +32,7 @@ use super::{
     gateway_state::GatewayCompiler,
     ipv6_node_ports,
     machine_ports::{
-        loopback,
+        MachineListener, loopback,
         requests::{ServicePortRequest, ServicePortRequests, with_offer},
     },
     namespace_costs::NamespaceCosts,
@@ -61,6 +61,8 @@ pub struct DataPathCompiler {
     own_addresses: BTreeSet<IpAddr>,
     /// The private addresses of the machine, such as those of VPNs, which the cluster does not know.
     private_addresses: BTreeSet<IpAddr>,
+    /// The ports that programs of the machine use at those.
+    taken_at_private_addresses: BTreeSet<(IpAddr, ProtocolPort)>,
     port_requests: ServicePortRequests,
     /// `port_requests` have changed since `take_request_change`.
     has_new_requests: bool,
@@ -94,6 +96,7 @@ impl DataPathCompiler {
             announced,
             own_addresses: BTreeSet::new(),
             private_addresses: BTreeSet::new(),
+            taken_at_private_addresses: BTreeSet::new(),
             port_requests: BTreeMap::new(),
             has_new_requests: true,
             yielded: BTreeMap::new(),
@@ -115,6 +118,7 @@ impl DataPathCompiler {
         fresh.external_address = self.external_address;
         fresh.policies = self.policies.fresh();
         fresh.private_addresses.clone_from(&self.private_addresses);
+        fresh.taken_at_private_addresses.clone_from(&self.taken_at_private_addresses);
         fresh.yielded.clone_from(&self.yielded);
         fresh.taken_on_loopback.clone_from(&self.taken_on_loopback);
         let whole = fresh.update(&self.cluster);
@@ -222,15 +226,16 @@ impl DataPathCompiler {
                 serve_behind_nat(&mut service, public, private);
                 own.extend(service.outer[n_listed..].iter().map(|added| added.address));
             }
-            let is_listed = service.outer.iter().any(|outer| own.contains(&outer.address));
-            let at_private_addresses = self.ports_at_private_addresses(object, is_listed);
-            if !at_private_addresses.is_empty() {
-                port_scopes::serve_at(&mut service, &self.private_addresses, &at_private_addresses);
-                own.extend(&self.private_addresses);
-            }
             request = ServicePortRequest::of(object, &service, &self.node, &own);
             if let Some((request, yielded)) = request.as_ref().zip(self.yielded.get(&key)) {
                 request.withhold(&mut service, yielded);
+            }
+
+            let is_listed = service.outer.iter().any(|outer| own.contains(&outer.address));
+            let ports = self.ports_at_private_addresses(object, is_listed);
+            if !ports.is_empty() {
+                port_scopes::serve_at(&mut service, &self.private_addresses, &ports, &self.taken_at_private_addresses);
+                request.get_or_insert_default().at_private_addresses = ports;
             }
 
             let on_loopback = self.loopback_ports(object, cluster);
@@ -271,14 +276,30 @@ impl DataPathCompiler {
 
     /// Sets the private addresses of the machine, and adds what follows to `changes`.
     pub fn set_private_addresses(&mut self, addresses: &BTreeSet<IpAddr>, changes: &mut DataPathChanges) {
-        if self.private_addresses == *addresses {
-            return;
+        if self.private_addresses != *addresses {
+            self.private_addresses.clone_from(addresses);
+            self.update_private_addresses(changes);
         }
-        self.private_addresses.clone_from(addresses);
+    }
 
+    /// Leaves each of these programs its port at the private addresses where it answers, even if a Service came first.
+    pub fn set_private_listeners(&mut self, listeners: &[MachineListener], changes: &mut DataPathChanges) {
+        let mut taken = BTreeSet::new();
+        for address in &self.private_addresses {
+            taken.extend(listeners.iter().filter(|it| it.answers_at(*address)).map(|it| (*address, it.port)));
+        }
+        if self.taken_at_private_addresses != taken {
+            self.taken_at_private_addresses = taken;
+            self.update_private_addresses(changes);
+        }
+    }
+
+    fn update_private_addresses(&mut self, changes: &mut DataPathChanges) {
+        let affected = self.port_requests.iter().filter(|(_, request)| !request.at_private_addresses.is_empty());
+        let due: Vec<Arc<str>> = affected.map(|(key, _)| key.clone()).collect();
         let cluster = self.cluster.clone();
-        for (key, _) in cluster.services.iter().filter(|(_, service)| !PortScopes::of(service).0.is_empty()) {
-            self.update_service(key.as_str().into(), &cluster, changes);
+        for key in due {
+            self.update_service(key, &cluster, changes);
         }
     }
 

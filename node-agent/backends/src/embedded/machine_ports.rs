@@ -23,13 +23,10 @@ use copepod_base::{Durability, lock, replace_file, task};
 use copepod_interfaces::HostPort;
 use serde::{Deserialize, Serialize};
 
-pub use self::arbiter::PortDecision;
 use self::{
-    arbiter::PortArbiter,
-    listeners::{ListenerScanner, MachineListener},
-    loopback::LoopbackListeners,
-    requests::ServicePortRequests,
+    arbiter::PortArbiter, listeners::ListenerScanner, loopback::LoopbackListeners, requests::ServicePortRequests,
 };
+pub use self::{arbiter::PortDecision, listeners::MachineListener};
 
 const FILE: &str = "network/yielded-ports.json";
 const VERSION: u32 = 1;
@@ -85,7 +82,9 @@ impl MachinePorts {
     pub async fn decide(&mut self, services: &ServicePortRequests, gateway: &PortSet) -> PortDecision {
         let of_services = services.values().flat_map(|request| request.ports.iter().chain(&request.node_ports));
         let on_loopback: PortSet = services.values().flat_map(|request| &request.loopback).copied().collect();
-        match scan(self.scanner.clone(), of_services.chain(gateway).chain(&on_loopback).copied().collect()).await {
+        let private: PortSet = services.values().flat_map(|request| &request.at_private_addresses).copied().collect();
+        let wanted = of_services.chain(gateway).chain(&on_loopback).chain(&private).copied().collect();
+        match scan(self.scanner.clone(), wanted).await {
             Ok(listeners) => self.listeners = listeners,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the listening sockets of the machine; using the last list")
@@ -93,6 +92,8 @@ impl MachinePorts {
         }
         let mut decision = self.arbiter.decide(services, gateway, &self.listeners, Instant::now());
         decision.taken_on_loopback = self.loopback.observe(&on_loopback, &self.listeners, Instant::now());
+        let programs = self.listeners.iter().filter(|it| private.contains(&it.port) && it.program().is_some());
+        decision.private_listeners = programs.cloned().collect();
         for conflict in decision.report.conflicts.iter().filter(|conflict| !self.conflicts.contains(conflict)) {
             tracing::warn!(service = conflict.service.as_deref(), "{}", conflict.describe(&self.node));
         }

@@ -4,20 +4,27 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
     compose::port_scopes::{PortScope, PortScopes},
-    port_claims::PortSet,
+    port_claims::{PortSet, ProtocolPort},
 };
 use copepod_network::{ExternalIp, HostPortForward, Service, Withheld};
 
 use super::machine_ports::requests::named;
 
-/// Makes these ports of the Service, and no others, answer at those of `addresses` that it does not have yet.
-pub fn serve_at(service: &mut Service, addresses: &BTreeSet<IpAddr>, ports: &PortSet) {
+/// Makes these ports of the Service, and no others, answer at those of `addresses` that it does not have yet. What is
+/// `taken` stays with the programs of the machine.
+pub fn serve_at(
+    service: &mut Service,
+    addresses: &BTreeSet<IpAddr>,
+    ports: &PortSet,
+    taken: &BTreeSet<(IpAddr, ProtocolPort)>,
+) {
     for &address in addresses {
         if service.outer.iter().any(|outer| outer.address == address) {
             continue;
         }
         service.outer.push(ExternalIp { address, sources: Vec::new() });
-        for port in service.ports.iter().filter(|port| !ports.contains(&named(port.protocol, port.port))) {
+        let is_served = |port: ProtocolPort| ports.contains(&port) && !taken.contains(&(address, port));
+        for port in service.ports.iter().filter(|port| !is_served(named(port.protocol, port.port))) {
             service.withheld.insert((address, port.protocol, port.port), Withheld::Always);
         }
     }
@@ -34,6 +41,17 @@ mod tests {
     use copepod_network::Protocol;
 
     use super::*;
+
+    #[test]
+    fn a_program_keeps_its_port_only_at_its_own_address() {
+        let [vpn, bridge]: [IpAddr; 2] = [[100, 64, 0, 1].into(), [192, 168, 122, 1].into()];
+        let port = copepod_network::ServicePort { port: 53, ..Default::default() };
+        let mut service = Service { ports: vec![port], ..Service::default() };
+
+        serve_at(&mut service, &[vpn, bridge].into(), &[("TCP", 53)].into(), &[(bridge, ("TCP", 53))].into());
+        assert_eq!(Vec::from_iter(service.outer.iter().map(|outer| outer.address)), [vpn, bridge]);
+        assert_eq!(Vec::from_iter(service.withheld.into_keys()), [(bridge, Protocol::Tcp, 53)]);
+    }
 
     #[test]
     fn only_a_declaration_opens_a_private_host_port() {

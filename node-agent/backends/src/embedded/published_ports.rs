@@ -46,6 +46,7 @@ impl PublishedPorts {
         let of_services = decision.yielded.into_iter().filter_map(|(key, ports)| Some((key?, ports)));
         compiler.set_yielded(of_services.collect_map(), changes);
         compiler.set_taken_on_loopback(decision.taken_on_loopback, changes);
+        compiler.set_private_listeners(&decision.private_listeners, changes);
     }
 
     /// Whether the gateway has yet to open a port that is free.

@@ -39,6 +39,8 @@ pub struct PortDecision {
     pub yielded: BTreeMap<PortClaimant, PortSet>,
     /// The ports that Services want at 127.0.0.1, and that programs use there.
     pub taken_on_loopback: PortSet,
+    /// The programs at the ports that Services want at private addresses.
+    pub private_listeners: Vec<MachineListener>,
     pub report: NodePortReport,
 }
 

@@ -23,6 +23,8 @@ pub struct ServicePortRequest {
     pub node_ports: PortSet,
     /// The ports that it wants at 127.0.0.1.
     pub loopback: PortSet,
+    /// The ports that it wants at the other private addresses of the machine.
+    pub at_private_addresses: PortSet,
     /// The ports that this node is asked to confirm.
     pub offered: PortSet,
 }
