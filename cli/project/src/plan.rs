@@ -290,7 +290,7 @@ fn plan_compose(
     for project in steps.newly_isolated.iter().filter(|_| !intent.is_for_names_only) {
         plan.notices.push(format!(
             "pods of other namespaces lose access to the project {project}, except through its published ports and \
-             shared networks"
+             shared networks; that restarts no pod"
         ));
     }
     plan.without_values = inline_values::objects_without(&live);

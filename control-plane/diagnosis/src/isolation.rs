@@ -32,8 +32,13 @@ pub fn explain_client(inquiry: &mut Inquiry<'_>, client: &Object) {
     }
 }
 
-/// Notes the rule for a Service, or for the pod or workload of a Compose service, if another namespace has pods.
+/// Notes the rule for a Service, or for the pod or workload of a Compose service, if another namespace has pods and
+/// no problem has been found.
 pub fn explain_server(inquiry: &mut Inquiry<'_>, object: &Object) {
+    if inquiry.findings.iter().any(|finding| finding.cause != Cause::Remark && finding.past.is_none()) {
+        return;
+    }
+
     let view = inquiry.view;
     let namespace = object.key.namespace();
     let name = object.meta.labels.get(SERVICE_LABEL).or((object.key.resource == SERVICES).then(|| object.key.name()));

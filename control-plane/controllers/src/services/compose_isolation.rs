@@ -45,7 +45,7 @@ impl<'a> IsolatedService<'a> {
 
         let pods = view.objects(&PODS, Some(service.key.namespace()));
         let mut pods = pods.filter(|pod| selector.matches(&pod.meta.labels) && !pod.facts().has_ended());
-        let pod = pods.find(|pod| *at(pod.value(), "spec.hostNetwork") != true && !has_user_policy(view, pod))?;
+        let pod = pods.find(|pod| *at(&pod.to_value(), "spec.hostNetwork") != true && !has_user_policy(view, pod))?;
         Some(IsolatedService { service, project, networks: networks_of(pod.meta.labels.keys()).collect() })
     }
 

@@ -28,7 +28,7 @@ pub(super) fn cut_off_clients(review: &WriteReview) -> Vec<Hazard> {
     let view = review.after;
     let mut hazards = Vec::new();
     for resource in [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS] {
-        for client in view.objects(&resource, None).filter(|it| *at(it.value(), "spec.replicas") != 0) {
+        for client in view.objects(&resource, None).filter(|it| *at(&it.to_value(), "spec.replicas") != 0) {
             let services = refusing_services(view, client, &|_| true);
             let Some(service) = services.iter().find(|it| closed.contains(&it.service.key)) else { continue };
 

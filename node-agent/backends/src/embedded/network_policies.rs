@@ -185,13 +185,13 @@ impl PolicyCompiler {
         let policies = self.policies.range_mut(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
         let project = project_of(&pod.labels).filter(|_| is_isolated(&pod.labels));
         let mut all = Vec::new();
-        let mut has_narrowed = false;
+        let mut has_user_policy = false;
         for (key, Policy { scope, compiled }) in policies.filter(|(_, own)| own.scope.pods.matches(&pod.labels)) {
             for &is_ingress in &scope.directions {
                 let named = pod.ports.iter().filter(|(name, ..)| is_ingress && scope.ingress_port_names.contains(name));
                 // A generated policy opens sites and published ports to everybody, also if a rollback has restored it.
                 let is_narrowed = is_ingress && scope.is_generated && project.is_some();
-                has_narrowed |= is_narrowed;
+                has_user_policy |= is_ingress && !scope.is_generated;
 
                 let variant = (is_ingress, is_narrowed, named.cloned().collect());
                 let own = compiled.get(&variant).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -224,7 +224,7 @@ impl PolicyCompiler {
         let Some(project) = project else { return all };
         let has_policy = all.iter().any(|(is_ingress, _)| *is_ingress);
         let mut defaults = Vec::from_iter((!has_policy).then(|| DefaultRule::Namespace(pod.namespace.clone())));
-        if !has_policy || has_narrowed {
+        if !has_user_policy {
             let networks = networks_of(pod.labels.keys().map(String::as_str));
             defaults.extend(networks.map(|it| DefaultRule::Network { network: it.into(), project: project.into() }));
         }
