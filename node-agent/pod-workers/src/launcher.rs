@@ -17,6 +17,7 @@ use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::{
+    announcement,
     compose::{
         self,
         populated::{MountedImage, VolumePopulator},
@@ -68,6 +69,11 @@ impl ContainerLauncher {
         let runtime = backends.runtime.clone();
         let populator = VolumePopulator::new(node.clone(), view.clone(), runtime.clone());
         ContainerLauncher { node, view, devices, runtime, images: backends.images.clone(), populator }
+    }
+
+    /// Returns whether the pod's containers would wait for other nodes to learn these addresses.
+    pub fn awaits_announcement(&self, pod: &Pod, ips: &[String]) -> bool {
+        announcement::is_pending(self.view.current().network(), &self.node.name, pod, ips)
     }
 
     pub fn free_devices(&self, uid: &str) {
@@ -171,6 +177,7 @@ impl ContainerLauncher {
         if attempt > 0 {
             self.limit_pod(pod, sandbox_id).await;
         }
+        announcement::wait(&self.view, &self.node.name, pod, ips).await;
         match self.runtime.start(&spec).await {
             Ok(started) => Ok((started, container::setup(wanted, &spec))),
             Err(error) => Err(self.discard(&pod_ref(pod), id, sandbox_id, error).await),

@@ -1,6 +1,7 @@
 //! The life of a pod on this node: its admission, its worker, and everything that its containers get.
 
 mod admission;
+mod announcement;
 mod awaited_paths;
 mod checkpoints;
 mod compose;

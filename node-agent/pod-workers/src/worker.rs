@@ -449,7 +449,9 @@ impl PodWorker {
         if self.wanted {
             let report =
                 PodStatusReport { pod: self.pod_ref.clone(), status: status.clone(), gone: self.observed.gone };
-            let patience = if begins {
+            let patience = if self.parts.containers.awaits_announcement(&self.pod, &self.ips()) {
+                ReportDelay::None
+            } else if begins {
                 ReportDelay::Moment
             } else if status::awaits_first_probe(&self.observed) {
                 ReportDelay::FirstProbe
