@@ -246,9 +246,11 @@ fn what_is_measured_fires_after_its_wait_shows_in_a_diagnosis_and_ends() {
     let view = view(vec![service]);
     let symptom = |rule: &AlertRule| Symptom::new(*rule, subject.clone(), "measured".to_owned(), "its cure");
     let mut all: Vec<Symptom> = AlertRule::ALL.iter().map(symptom).collect();
-    // It gets only half of the room of a namespace, which the others would use up.
-    let not_backed_up = all.iter_mut().find(|it| it.rule == AlertRule::VOLUME_NOT_BACKED_UP).unwrap();
-    not_backed_up.object.namespace = "other".to_owned();
+    // One namespace has no room for all rules, and that for a volume without a backup gets only half of it.
+    for moved in all.iter_mut().filter(|it| it.rule == AlertRule::VOLUME_NOT_BACKED_UP || it.rule.name.contains("Pod"))
+    {
+        moved.object.namespace = "other".to_owned();
+    }
     for second in [0, 59, 60, 120, 600] {
         ledger.observe(&view, &all, at(second));
         assert_eq!(ledger.alerts.len(), all.iter().filter(|it| it.rule.wait <= second).count());

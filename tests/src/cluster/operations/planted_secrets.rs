@@ -112,6 +112,7 @@ fn no_output_alert_event_report_or_view_response_has_a_planted_secret() {
 
     // The rollback deletes the pod, and restores the Secrets. Only the failed release has this password then.
     shop.fails_with_excerpt("env set DB_PASSWORD=m4rk3d-second FAILING=web");
+    shop.cluster.until("an alert has arrived", || inbox.mentions(&["ReleaseFailed"]));
     shop.ok("env set DB_PASSWORD=m4rk3d-third");
     shop.ok("rollback");
 
@@ -120,11 +121,9 @@ fn no_output_alert_event_report_or_view_response_has_a_planted_secret() {
         let events = shop.ok("get events");
         events.contains("probe failed: error in production") && events.contains("0${KEY}")
     });
-    shop.cluster.until("an alert has arrived", || inbox.mentions(&["ReleaseFailed"]));
-    assert!(!inbox.mentions(&[MARK]));
 
     let viewer = shop.directory.join("viewer").display().to_string();
-    shop.ok(&format!("user add eve --role view --kubeconfig-out {viewer}"));
+    shop.ok(&format!("user add eve --role view -n default --kubeconfig-out {viewer}"));
     for user in [String::new(), format!("--kubeconfig {viewer} ")] {
         assert!(shop.run(&format!("{user}why web")).1.contains("error in production"));
         for words in ["why", "why pod/hooked", "status", "ps", "releases", "alerts", "history", "describe pods"] {
@@ -132,6 +131,7 @@ fn no_output_alert_event_report_or_view_response_has_a_planted_secret() {
         }
         shop.ok(&format!("{user}get pods,deployments,replicasets,jobs,configmaps,events,releases -o json"));
     }
+    assert!(!inbox.mentions(&[MARK]));
 
     shop.ok("report -o report.tar.gz");
     let report = Command::new("tar").arg("-xzOf").arg(shop.directory.join("report.tar.gz")).output().unwrap();
