@@ -412,7 +412,8 @@ fn assert_the_released_user_edits_its_project(server: &Server, commit: &str, unc
     };
     let before = templates();
 
-    let flags = "--no-wait --accept closes-port:shop/published:8081/tcp";
+    // This repository may not contain the commit of the saved release.
+    let flags = "--no-wait --accept closes-port:shop/published:8081/tcp --accept reverts:shop/shop";
     let applied = server.run_as("deployer", &format!("apply -f {RELEASED}/{commit}/compose.yaml {flags}"));
     assert!(applied.status.success(), "{}", text(&applied));
     assert_eq!(templates(), before);
