@@ -50,7 +50,7 @@ pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) 
         |words: &[&str]| cluster.ok(&[words, &["--kubeconfig", &kubeconfig, "--server", &server]].concat());
     let address = || string(&cluster.get(&["service", "site", "-n", "shop"])["spec"]["clusterIP"]);
     let until_served = |address: &str, file: &str, content: &str| {
-        let wget = format!("exec db-0 -- busybox wget -qO- http://{address}:8000/{file}");
+        let wget = format!("exec deployment/site -n shop -- busybox wget -qO- http://{address}:8000/{file}");
         let words: Vec<&str> = wget.split(' ').collect();
         cluster.until(&format!("{file} has {content:?}"), || cluster.try_run(&words).stdout == content.as_bytes());
     };
@@ -61,7 +61,7 @@ pub fn release_and_roll_back(cluster: &LabCluster, commit: &str, volume: &Path) 
     let project = fs::read_to_string(format!("{RELEASED}/{commit}/compose.yaml")).expect("read");
     let next = cluster.directory().join("compose.yaml").display().to_string();
     fs::write(&next, project.replace("echo up", "echo next")).expect("written");
-    as_deployer(&["apply", "-f", &next, "--wait"]);
+    as_deployer(&["apply", "-f", &next, "--wait", "--accept", "closes-port:shop/published:8081/tcp"]);
     let stable = address();
     until_served(&stable, "index.html", "next\n");
     until_served(&stable, "upload", "kept");
