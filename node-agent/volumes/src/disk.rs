@@ -1,6 +1,6 @@
 //! File systems on disks: made where a disk is blank, checked, and mounted.
 
-use std::{fs, os::unix::fs::OpenOptionsExt, path::Path};
+use std::{fs, io::Read, os::unix::fs::OpenOptionsExt, path::Path};
 
 use nix::{
     libc::O_EXCL,
@@ -13,6 +13,9 @@ const KNOWN: [&str; 5] = ["ext4", "xfs", "btrfs", "ext3", "ext2"];
 
 /// The exit code of blkid for a disk without any signature.
 const BLANK: i32 = 2;
+
+/// How many bytes at the start of a blank disk must be zero. File systems and databases keep their headers there.
+const BLANK_PREFIX: u64 = 1 << 20;
 
 /// From this exit code on, e2fsck has left errors.
 const NOT_REPAIRED: i32 = 4;
@@ -53,12 +56,18 @@ pub fn mount(
 /// Formats a disk only if nothing at all is found on it.
 fn prepare(device: &Path, kind: &str) -> Result<(), String> {
     // blkid takes a disk that it cannot read for a blank one.
-    fs::File::open(device)
-        .and_then(|mut disk| std::io::Read::read_exact(&mut disk, &mut [0; 4096]))
-        .map_err(at(device))?;
+    let mut prefix = Vec::new();
+    fs::File::open(device).and_then(|disk| disk.take(BLANK_PREFIX).read_to_end(&mut prefix)).map_err(at(device))?;
+
     let name = device.to_string_lossy();
     let failed = match run("blkid", &["-p", "-o", "export", &name])? {
         (BLANK, printed) if printed.is_empty() => {
+            if prefix.iter().any(|byte| *byte != 0) {
+                return Err(format!(
+                    "the disk is not blank, but has no file system that blkid recognizes; repair it, or erase it by \
+                     running `mkfs.{kind} {name}` on the node"
+                ));
+            }
             Some(run(&format!("mkfs.{kind}"), &["-q", &name])?).filter(|it| it.0 != 0)
         }
         (0, printed) if !printed.lines().any(|line| line == format!("TYPE={kind}")) => {
@@ -110,5 +119,22 @@ mod tests {
         let refusal = prepare(&disk, "ext2").unwrap_err();
         assert_eq!(refusal, "the disk contains ext4, but fsType is ext2; a disk with data is never formatted");
         assert_eq!(identity(), made);
+    }
+
+    #[test]
+    #[ignore = "needs blkid, mkfs.ext4"]
+    fn a_file_system_with_a_damaged_superblock_is_not_formatted() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().join("disk");
+        fs::File::create(&disk).unwrap().set_len(16 << 20).unwrap();
+        prepare(&disk, "ext4").unwrap();
+        let mut damaged = fs::read(&disk).unwrap();
+        damaged[..4096].fill(0);
+        fs::write(&disk, &damaged).unwrap();
+
+        let refusal = prepare(&disk, "ext4").unwrap_err();
+
+        assert!(refusal.starts_with("the disk is not blank"), "{refusal}");
+        assert!(fs::read(&disk).unwrap() == damaged, "the disk was changed");
     }
 }
