@@ -210,7 +210,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
 /// What a new backup does to the file that is at its destination.
 enum FileFate {
     Replaced,
-    /// It becomes `FILE.previous`.
+    /// It becomes `FILE.previous`, with a number if that name is taken.
     Renamed,
     /// The new backup becomes `FILE.incomplete`.
     Unchanged,
@@ -244,7 +244,7 @@ fn to_file<T>(
         match fate(&done) {
             FileFate::Unchanged if path.exists() => name = path.with_added_extension("incomplete"),
             FileFate::Renamed => {
-                let kept = path.with_added_extension("previous");
+                let kept = replacement::unused_name(path)?;
                 fs::rename(path, &kept)?;
                 eprintln!("the previous backup is now {}, because it may have volumes that are gone", kept.display());
             }

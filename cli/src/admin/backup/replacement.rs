@@ -3,7 +3,11 @@
 //! If the command's flags leave that data out, it is a hazard. If the cluster no longer has the data, a refusal would
 //! end all backups of a nightly job, so the old file is kept under another name.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+};
 
 use copepod_api::{
     hazards::{Hazard, HazardKind},
@@ -73,11 +77,34 @@ impl ReplacedBackup {
     }
 }
 
+/// Returns the name under which to keep the file at `path`. A file that was kept earlier may have the last copy of
+/// another volume, so its name is not reused.
+pub(super) fn unused_name(path: &Path) -> io::Result<PathBuf> {
+    let mut name = path.with_added_extension("previous");
+    let mut number = 1;
+    while name.try_exists()? {
+        number += 1;
+        name = path.with_added_extension(format!("previous.{number}"));
+    }
+    Ok(name)
+}
+
 #[cfg(test)]
 mod tests {
     use copepod_api::backups::ClaimSelector;
 
     use super::*;
+
+    #[test]
+    fn a_kept_file_never_replaces_an_earlier_one() {
+        let directory = tempfile::tempdir().unwrap();
+
+        for expected in ["a.backup.previous", "a.backup.previous.2", "a.backup.previous.3"] {
+            let name = unused_name(&directory.path().join("a.backup")).unwrap();
+            assert_eq!(name, directory.path().join(expected));
+            std::fs::write(name, "").unwrap();
+        }
+    }
 
     fn scope(volumes: &str) -> BackupScope {
         let volumes = ClaimSelector::parse(volumes, None).ok();
