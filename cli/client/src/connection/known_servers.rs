@@ -77,9 +77,10 @@ fn remove_from(cluster: &mut Value, name: &str, addresses: &[String]) -> Option<
         return None;
     }
 
-    let promoted = origin.servers.into_values().next()?;
+    let promoted = origin.servers.values().next()?.clone();
     json::set(cluster, "server", format!("https://{promoted}"));
     json::set(cluster, "tls-server-name", SERVER_NAME);
+    origin.write_to(cluster);
     Some(promoted)
 }
 
@@ -107,6 +108,18 @@ mod tests {
 
         assert_eq!(cluster["server"], "https://c:6443");
         assert_eq!(cluster["extensions"][0]["name"], "other");
+    }
+
+    #[test]
+    fn an_entry_that_was_pointed_to_an_unknown_address_does_not_fail_over() {
+        for (server, n_known) in [("https://balancer:6443/", 3), ("https://b:6443", 3), ("https://restored:6443", 0)] {
+            let mut cluster = three_servers("https://balancer:6443");
+            json::set(&mut cluster, "server", server);
+            assert_eq!(EntryOrigin::of_cluster(&cluster).unwrap().servers.len(), n_known, "{server}");
+
+            add_to(&mut cluster, "s4", "d:6443");
+            assert_eq!(EntryOrigin::of_cluster(&cluster).unwrap().servers.len(), n_known + 1, "{server}");
+        }
     }
 
     #[test]

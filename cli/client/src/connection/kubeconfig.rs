@@ -156,7 +156,7 @@ fn of_cluster(cluster: &ClusterEntry, directory: &Path) -> CliResult<RestConfig>
         skips_verification: cluster.insecure_skip_tls_verify,
         proxy_url: if_set(&cluster.proxy_url),
         refuses_compression: cluster.disable_compression,
-        origin: EntryOrigin::of_extensions(&cluster.extensions),
+        origin: EntryOrigin::of_extensions(&cluster.extensions, &cluster.server),
         ..RestConfig::default()
     })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::json::{self, list};
+use copepod_api::json::{self, list, text};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -27,23 +27,40 @@ pub struct EntryOrigin {
     /// The `host:port` of each server to fail over to. The key is the server's name if known, and otherwise the address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub servers: BTreeMap<String, String>,
+    /// The entry's `server` when `servers` was written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_for: Option<String>,
 }
 
 impl EntryOrigin {
     pub fn of_cluster(cluster: &Value) -> Option<EntryOrigin> {
-        EntryOrigin::of_extensions(list(&cluster["extensions"]))
+        EntryOrigin::of_extensions(list(&cluster["extensions"]), text(&cluster["server"]))
     }
 
-    pub fn of_extensions(extensions: &[Value]) -> Option<EntryOrigin> {
+    /// Reads the origin of an entry whose URL is `server`. If somebody has changed that to an unknown address, `servers`
+    /// is left out, because the address may be of a restored copy, which has the same CA as the original cluster.
+    pub fn of_extensions(extensions: &[Value], server: &str) -> Option<EntryOrigin> {
         let named = extensions.iter().find(|extension| extension["name"] == EXTENSION)?;
-        EntryOrigin::deserialize(&named["extension"]).ok()
+        let mut origin = EntryOrigin::deserialize(&named["extension"]).ok()?;
+
+        let address_of = |url: &str| super::address(url).ok().map(|(address, _)| address);
+        if let (Some(earlier), Some(current)) = (origin.written_for.as_deref().and_then(address_of), address_of(server))
+            && current != earlier
+            && !origin.servers.values().any(|known| *known == current)
+        {
+            origin.servers.clear();
+        }
+        Some(origin)
     }
 
     /// Stores this in a cluster entry, and keeps the extensions of other programs.
     pub fn write_to(&self, cluster: &mut Value) {
+        let written_for = cluster["server"].as_str().filter(|_| !self.servers.is_empty()).map(str::to_owned);
+        let origin = EntryOrigin { written_for, ..self.clone() };
+
         let mut extensions = list(&cluster["extensions"]).to_vec();
         extensions.retain(|extension| extension["name"] != EXTENSION);
-        extensions.push(json!({"name": EXTENSION, "extension": self}));
+        extensions.push(json!({"name": EXTENSION, "extension": origin}));
 
         json::set(cluster, "extensions", extensions);
     }
