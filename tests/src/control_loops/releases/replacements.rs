@@ -189,6 +189,31 @@ fn a_change_that_the_user_did_not_write_and_its_rollback_never_run_two_writers()
 }
 
 #[test]
+fn a_new_image_gives_a_host_path_or_an_nfs_export_no_second_writer() {
+    for volume in [
+        json!({"name": "d", "hostPath": {"path": "/srv/db"}}),
+        json!({"name": "d", "nfs": {"server": "nas", "path": "/db"}}),
+    ] {
+        for (is_read_only, most_pods) in [(false, 1), (true, 2)] {
+            let version = |image: &str| {
+                let mut workload = database(image);
+                let pod = &mut workload["spec"]["template"]["spec"];
+                pod["volumes"] = json!([volume]);
+                pod["containers"][0]["volumeMounts"][0]["readOnly"] = json!(is_read_only);
+                files::<Deployment>(workload, "info")
+            };
+            let mut cluster = prepared();
+            cluster.release(version("db:1")).unwrap();
+
+            cluster.release(version("db:2")).unwrap();
+            cluster.downloads_are(&PrefetchState::Pulled);
+
+            assert_eq!((cluster.most_pods, cluster.newest_phase()), (most_pods, ReleasePhase::Succeeded), "{volume}");
+        }
+    }
+}
+
+#[test]
 fn a_volume_without_a_single_writer_keeps_the_strategy() {
     let mut reader = database("db:1");
     reader["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true);

@@ -5,6 +5,7 @@ use copepod_api::{
     compose::pod_template,
     json::set_field,
     persistent_volumes::{WRITER_ANNOTATION, WrittenVolume},
+    projects::ObjectOwner,
     resource::PODS,
 };
 use copepod_releases::replacements::{exclusive_volume, is_unwritten, overlaps_its_only_pod};
@@ -24,7 +25,8 @@ impl DeploymentRollout<'_> {
     /// Returns the old sets whose pods have to exit before a new pod is created.
     ///
     /// With `Recreate`, these are all. Otherwise they are those that write to one of the `stop_first_claims`. Other
-    /// volumes count only with one replica, and if it was not the user who replaced the template.
+    /// volumes count only with one replica: if it was not the user who replaced the template, or if `copepod apply` has
+    /// applied the Deployment and it writes to a `hostPath` or `nfs` volume.
     pub fn sets_to_stop(&self, view: &View) -> Vec<usize> {
         if self.is_recreate() {
             return self.old().collect();
@@ -38,6 +40,9 @@ impl DeploymentRollout<'_> {
         });
         let claims = if has_new_pod { Vec::new() } else { stop_first_claims(view, deployment) };
 
+        let protects_paths =
+            !has_new_pod && ObjectOwner::of(deployment).is_some() && overlaps_its_only_pod(deployment.value());
+
         let must_stop = |index: &usize| {
             let set = &self.sets[*index];
             let Some(live) = set.live.as_ref().map(|live| live.object()) else { return false };
@@ -46,6 +51,7 @@ impl DeploymentRollout<'_> {
             }
 
             written_claims(pod_template(live.value())).iter().any(|claim| claims.contains(claim))
+                || protects_paths && shares_written_path(live.value(), deployment.value())
                 || overlaps_its_only_pod(deployment.value())
                     && has_exclusive_volume(view, live)
                     && (set.annotations.contains_key(FAILURE) || is_unwritten(live.value(), deployment.value()))
@@ -109,6 +115,12 @@ fn has_exclusive_volume(view: &View, set: &Object) -> bool {
     let template = pod_template(set.value());
     let is_declared = |volume: &WrittenVolume| matches!(volume, WrittenVolume::Claim(claim) if is_shared(view, set.key.namespace(), claim));
     exclusive_volume(template, WrittenVolume::of(template).iter().all(is_declared)).is_some()
+}
+
+/// Returns whether the pods of two workloads write to the same `hostPath` or `nfs` volume.
+fn shares_written_path(old: &Value, new: &Value) -> bool {
+    let written = WrittenVolume::of(pod_template(new));
+    WrittenVolume::of(pod_template(old)).iter().any(|it| !matches!(it, WrittenVolume::Claim(_)) && written.contains(it))
 }
 
 fn has_living_pod(view: &View, set: &Object) -> bool {
