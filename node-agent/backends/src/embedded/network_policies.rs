@@ -274,6 +274,8 @@ impl PolicyCompiler {
 
         let previous = self.unlisted.remove(&address);
         if let Some(pod) = unlisted {
+            // A new number of a named port would change the rules of other pods, so that waits for the list.
+            let pod = Arc::new(PolicyPod { ports: Vec::new(), ..PolicyPod::clone(&pod) });
             self.peers.count(&pod, true, cluster, changes);
             self.unlisted.insert(address, pod);
         }
