@@ -56,7 +56,7 @@ pub struct ProjectFacts {
     pub commits: Answers<(PathBuf, String), Option<bool>>,
     /// Whether a commit is certainly no ancestor of the one that a directory is at.
     pub missing_ancestors: Answers<(PathBuf, String), bool>,
-    /// Whether a checkout was never at a commit, and has no pushed commit from after a time.
+    /// Whether a checkout was never at a commit, and has nothing of the default branch from after a time.
     pub unseen_commits: Answers<(PathBuf, String, Timestamp), bool>,
     /// Whether a file has had a text in the history of its checkout, at or after a time.
     pub merged_files: Answers<(PathBuf, String, Timestamp), bool>,

@@ -46,7 +46,8 @@ pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
         && git(directory, &["rev-parse", "--is-shallow-repository"]).is_some_and(|answer| answer == "false")
 }
 
-/// Returns whether a checkout was never at a commit, and has no pushed commit from after a time that may replace it.
+/// Returns whether a checkout was never at a commit, and has no shared commit from after a time that may replace it.
+/// A commit is shared if it is on a remote's default branch, or on any remote branch if the clone knows no default.
 pub fn is_unseen_commit(directory: &Path, commit: &str, since: Timestamp) -> Option<bool> {
     let visited = git(directory, &["rev-list", "--walk-reflogs", "HEAD"])?;
     if visited.lines().any(|line| line == commit.trim_end_matches("-dirty")) {
@@ -55,8 +56,10 @@ pub fn is_unseen_commit(directory: &Path, commit: &str, since: Timestamp) -> Opt
 
     let since = format!("--max-age={}", since.as_second() + 1);
     let newer = git(directory, &["rev-list", "--count", &since, "HEAD"])?;
-    let unpushed = git(directory, &["rev-list", "--count", &since, "HEAD", "--not", "--remotes"])?;
-    Some(newer == unpushed)
+    let has_default = !git(directory, &["rev-parse", "--remotes=*/HEAD"])?.is_empty();
+    let shared = if has_default { "--remotes=*/HEAD" } else { "--remotes" };
+    let own = git(directory, &["rev-list", "--count", &since, "HEAD", "--not", shared])?;
+    Some(newer == own)
 }
 
 /// Returns whether a file has had this text in the history of its checkout, at or after a time.
@@ -110,7 +113,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs git"]
-    fn a_commit_is_unseen_until_the_checkout_was_at_it_or_has_a_newer_pushed_one() {
+    fn a_commit_is_unseen_until_the_checkout_was_at_it_or_has_a_newer_shared_one() {
         let directory = tempfile::tempdir().unwrap();
         let (ann, bob) = (directory.path(), &directory.path().join("bob"));
         let run = |clone: &Path, line: &str| {
@@ -130,8 +133,13 @@ mod tests {
         assert_eq!(is_unseen_commit(bob, &deployed, before), Some(false));
 
         run(bob, "checkout --orphan own");
-        run(bob, "commit --allow-empty -m unpushed");
+        run(bob, "commit --allow-empty -m own");
+        run(bob, "push origin own");
         assert_eq!(is_unseen_commit(bob, &deployed, before), Some(true));
+
+        // A CI job fetches only the branch that it deploys.
+        run(bob, "remote set-head origin --delete");
+        assert_eq!(is_unseen_commit(bob, &deployed, before), Some(false));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Guards the code and the services that a checkout is missing only because it is behind the live release.
 //!
 //! A checkout without the commit of the live release may never have had them. An amend, a rebase or a squash merge also
-//! loses that commit. The checkout has then been at it, or has a newer pushed commit, and may replace the code. If it
+//! loses that commit. The checkout has then been at it, or has a newer shared commit, and may replace the code. If it
 //! also has the release's Compose files in its history, a service that is missing was removed on purpose.
 
 use std::collections::BTreeSet;
