@@ -22,7 +22,7 @@ use copepod_api::{
 use k8s_openapi::api::{
     apps::v1::{DaemonSet, Deployment},
     batch::v1::{CronJob, Job},
-    core::v1::{ConfigMap, Pod, Service},
+    core::v1::{ConfigMap, Pod, Secret, Service},
     networking::v1::NetworkPolicy,
 };
 use kube_core::params::DeleteParams;
@@ -35,7 +35,7 @@ use self::{
 use super::exec::{self, StreamArgs};
 use crate::{
     cluster::targets::{self, names::service_label},
-    connection::Client,
+    connection::{Api, Client},
     deploy::{gather, releases},
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
@@ -217,10 +217,13 @@ async fn run_one_off(
     };
     let services = client.api::<Service>(namespace).all().await?;
     let policies = client.api::<NetworkPolicy>(namespace).all().await?;
+    let name = job_name(service_of(workload));
+    let secret = secret_if_allowed(client, namespace, &name, &args.env).await?;
     let options = OneOffOptions {
-        name: job_name(service_of(workload)),
+        name,
         command: &args.command,
         variables: &args.env,
+        has_secret: secret.is_some(),
         entrypoint: args.entrypoint.as_deref(),
         has_tty: !args.no_tty && !args.detach && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         writes_volumes: args.write_volumes,
@@ -234,8 +237,11 @@ async fn run_one_off(
             service_of(workload)
         );
     }
+
+    let mut companions = Vec::from_iter(secret.iter().map(|it| (client.api::<Secret>(namespace), it)));
+    companions.extend(one_off.policies.iter().map(|it| (client.api::<NetworkPolicy>(namespace), it)));
     let work = async {
-        create(client, namespace, &one_off).await?;
+        create(client, namespace, &one_off, &companions).await?;
         if args.detach {
             let progress = JobProgress { client, namespace, job: &options.name, container: &one_off.container };
             return progress.detach(args.timeout).await;
@@ -248,36 +254,58 @@ async fn run_one_off(
         return outcome;
     }
 
-    if let Err(error) = remove(client, namespace, &one_off).await {
+    if let Err(error) = remove(client, namespace, &one_off, &companions).await {
         let consequence = if args.detach { "which may still start" } else { "which the cluster will do" };
         eprintln!("warning: cannot delete job/{}, {consequence}: {}", options.name, error.message);
     }
     outcome
 }
 
-/// The policies come first, so the pod never runs without them. Then they become the Job's, and go with it.
-async fn create(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult {
-    let policies = client.api::<NetworkPolicy>(namespace);
-    for policy in &one_off.policies {
-        policies.create(policy, false).await??;
+/// Returns the Secret for the variables, unless there are none or the user may not create it.
+async fn secret_if_allowed(
+    client: &Client,
+    namespace: &str,
+    job: &str,
+    variables: &[(String, String)],
+) -> CliResult<Option<Value>> {
+    if variables.is_empty() {
+        return Ok(None);
+    }
+
+    let secret = one_off::variables_secret(job, variables);
+    match client.api::<Secret>(namespace).create(&secret, true).await? {
+        Ok(_) => Ok(Some(secret)),
+        Err(status) if status.code() == 403 => {
+            eprintln!("warning: whoever may read pods can read the values of --env: {}", status.message());
+            Ok(None)
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// The Secret and the policies come first, so the pod never runs without them. Then they become the Job's, and go
+/// with it.
+async fn create(client: &Client, namespace: &str, one_off: &OneOff, companions: &[(Api<'_>, &Value)]) -> CliResult {
+    for (api, object) in companions {
+        api.create(object, false).await??;
     }
     let job = client.api::<Job>(namespace).create(&one_off.job, false).await??;
     let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]});
-    for policy in &one_off.policies {
-        policies.merge(text(&policy["metadata"]["name"]), &json!({"metadata": {"ownerReferences": [owner]}})).await??;
+    for (api, object) in companions {
+        api.merge(text(&object["metadata"]["name"]), &json!({"metadata": {"ownerReferences": [owner]}})).await??;
     }
     Ok(())
 }
 
-/// Policies go with their Job, or here if that was never created.
-async fn remove(client: &Client, namespace: &str, one_off: &OneOff) -> CliResult {
+/// The Secret and the policies go with their Job, or here if that was never created.
+async fn remove(client: &Client, namespace: &str, one_off: &OneOff, companions: &[(Api<'_>, &Value)]) -> CliResult {
     let name = |object: &Value| text(&object["metadata"]["name"]).to_owned();
     match client.api::<Job>(namespace).delete(&name(&one_off.job), &DeleteParams::foreground()).await? {
         Err(status) if status.code() == 404 => (),
         deleted => return Ok(deleted.map(drop)?),
     }
-    for policy in &one_off.policies {
-        if_found(client.api::<NetworkPolicy>(namespace).delete(&name(policy), &DeleteParams::default()).await?)?;
+    for (api, object) in companions {
+        if_found(api.delete(&name(object), &DeleteParams::default()).await?)?;
     }
     Ok(())
 }

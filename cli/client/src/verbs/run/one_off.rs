@@ -41,6 +41,8 @@ pub struct OneOffOptions<'a> {
     /// Empty for the service's own.
     pub command: &'a [String],
     pub variables: &'a [(String, String)],
+    /// Whether the values of `variables` are in the `variables_secret`, instead of the pod's spec.
+    pub has_secret: bool,
     pub entrypoint: Option<&'a str>,
     pub has_tty: bool,
     pub writes_volumes: bool,
@@ -76,6 +78,14 @@ pub fn host_paths_record(workload: &Value) -> Option<String> {
     let has_claim = json::list_at(template, "spec.volumes").iter().any(|it| it["persistentVolumeClaim"].is_object());
 
     (has_host_data || !ties.is_empty() && !has_claim).then(|| format!("{project}{HOST_PATHS_SUFFIX}"))
+}
+
+/// Returns the Secret that keeps the values of `--env` from those who may only read Jobs and pods. Its keys are
+/// positions, because not every name of a variable is a valid key.
+pub fn variables_secret(job: &str, variables: &[(String, String)]) -> Value {
+    let values = variables.iter().enumerate().map(|(index, (_, value))| (index.to_string(), json!(value)));
+    let metadata = json!({"name": job, "labels": {ONE_OFF_LABEL: job}});
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": Value::from_iter(values)})
 }
 
 impl OneOff {
@@ -155,8 +165,13 @@ fn container(workload: &Value, options: &OneOffOptions) -> Value {
             json::remove(&mut container, "args");
         }
     }
-    for (name, value) in options.variables {
-        set_variable(&mut container, json!({"name": name, "value": escaped(value)}));
+    for (index, (name, value)) in options.variables.iter().enumerate() {
+        let variable = if options.has_secret {
+            json!({"name": name, "valueFrom": {"secretKeyRef": {"name": options.name, "key": index.to_string()}}})
+        } else {
+            json!({"name": name, "value": escaped(value)})
+        };
+        set_variable(&mut container, variable);
     }
     let is_attached = options.lease.is_some();
     for (field, value) in [("stdin", is_attached), ("stdinOnce", is_attached), ("tty", options.has_tty)] {
@@ -276,7 +291,8 @@ mod tests {
         let options = OneOffOptions {
             name: "job".to_owned(),
             command: &["echo".to_owned(), "$(A)".to_owned()],
-            variables: &[],
+            variables: &[("API TOKEN".to_owned(), "hunter2".to_owned())],
+            has_secret: true,
             entrypoint: None,
             has_tty: false,
             writes_volumes: false,
@@ -297,6 +313,19 @@ mod tests {
             Vec::from_iter(made.policies.iter().map(|it| &it["spec"])),
             [&policy(json!({JOB_NAME: "job"}))["spec"]]
         );
+    }
+
+    #[test]
+    fn the_value_of_a_variable_is_only_in_the_secret() {
+        let made = one_off(&[workload("db", &[])], &[], &[]);
+        assert_eq!(
+            pod_template(&made.job)["spec"]["containers"][0]["env"],
+            json!([{"name": "API TOKEN", "valueFrom": {"secretKeyRef": {"name": "job", "key": "0"}}}])
+        );
+
+        let secret = variables_secret("job", &[("API TOKEN".to_owned(), "$(hunter2)".to_owned())]);
+        assert_eq!(secret["metadata"]["name"], "job");
+        assert_eq!(secret["stringData"], json!({"0": "$(hunter2)"}));
     }
 
     #[test]
