@@ -14,7 +14,7 @@ use std::{
 
 use clap::Args;
 use copepod_api::{
-    json::{at, find_number},
+    json::at,
     pulled_images::TagRefresh,
     rollouts::AUTO_ROLLBACK,
     transactions::{ApplyRequest, ObjectPlace, TxnAction, TxnObject},
@@ -32,7 +32,11 @@ use crate::{
     deploy::{
         self, ApplyOptions, gather,
         image::{builders, engine::ImageEngine, push},
-        releases::{follow::ReleaseFollower, turns},
+        releases::{
+            follow::ReleaseFollower,
+            rollout::{self, DEFAULT_TIMEOUT},
+            turns,
+        },
         seed,
         send::{AppliedManifests, Transactions, one_by_one},
     },
@@ -41,8 +45,6 @@ use crate::{
     manifests::{self, sources::ManifestSources},
     os::{print_on_interrupt, stop_on_signal},
 };
-
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 #[command(
@@ -237,11 +239,9 @@ async fn send_and_wait(
     Ok(())
 }
 
-/// Returns how long to wait for these manifests. A Compose service's progress deadline allows for its health checks.
 fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
     let services = manifests.iter().filter(|it| it.kind.name == "Deployment" && it.compose_project.is_some());
-    let deadlines = services.filter_map(|it| find_number(&it.value(), "spec.progressDeadlineSeconds"));
-    deadlines.map(|seconds| Duration::from_secs(seconds.unsigned_abs())).fold(DEFAULT_TIMEOUT, Duration::max)
+    rollout::default_timeout(services.map(|it| it.value()))
 }
 
 async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &Client) -> CliResult<AppliedManifests> {

@@ -13,7 +13,11 @@ use crate::{
         self,
         changes::{ChangeMode, ChangeOutcome, change_variables},
         gather,
-        releases::{follow::ReleaseFollower, rollout::Rollout, turns},
+        releases::{
+            follow::ReleaseFollower,
+            rollout::{DEFAULT_TIMEOUT, Rollout},
+            turns,
+        },
         send::{forecast::downtime_lines, print_warnings, result_lines},
     },
     error::{CliError, CliResult, ErrorContext},
@@ -68,9 +72,9 @@ pub struct EnvChangeArgs {
     /// Do not wait for the release to finish
     #[arg(long)]
     no_wait: bool,
-    /// Maximum time to wait
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
-    timeout: Duration,
+    /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
 }
 
 #[derive(Args)]
@@ -185,13 +189,14 @@ async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &V
     let mode = if args.dry_run { ChangeMode::DryRun } else { ChangeMode::Commit };
     client.consent().preview_if(args.dry_run);
     let checkout = manifests::working_directory();
+    let turn_timeout = args.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let attempt = async || {
         if !args.dry_run && !args.no_wait {
-            turns::await_previous(client, namespace, &project, args.timeout).await?;
+            turns::await_previous(client, namespace, &project, turn_timeout).await?;
         }
         change_variables(client, namespace, &project, edit, &checkout, mode).await
     };
-    let outcome = turns::retrying(client, namespace, args.timeout, attempt).await?;
+    let outcome = turns::retrying(client, namespace, turn_timeout, attempt).await?;
     follow(client, namespace, args, &outcome).await?;
 
     if !outcome.unreached.is_empty() {
@@ -228,7 +233,7 @@ async fn follow(client: &Client, namespace: &str, args: &EnvChangeArgs, outcome:
     if args.no_wait {
         return Ok(());
     }
-    Rollout::of_release(client, release).until_ready(args.timeout).await
+    Rollout::until_live(client, release, args.timeout).await
 }
 
 #[cfg(test)]

@@ -21,7 +21,12 @@ use crate::{
     connection::{Client, rest_mapper::other_kinds},
     deploy::{
         self, gather,
-        releases::{self, follow::ReleaseFollower, rollout::Rollout, turns},
+        releases::{
+            self,
+            follow::ReleaseFollower,
+            rollout::{DEFAULT_TIMEOUT, Rollout},
+            turns,
+        },
         send::{
             forecast::{self, PendingForecast},
             print_warnings, refused_release, result_lines,
@@ -57,9 +62,9 @@ pub struct RollbackArgs {
     /// Do not wait for the rollback to finish
     #[arg(long)]
     no_wait: bool,
-    /// Maximum time to wait
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
-    timeout: Duration,
+    /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
     /// Output format
     #[arg(long, short, value_parser = ["json"])]
     output: Option<String>,
@@ -123,7 +128,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
             client.obtain_consent(plan.hazards).await?;
             send(client, &plan.request).await
         };
-        let started = turns::retrying(client, namespace, args.timeout, attempt).await?;
+        let started = turns::retrying(client, namespace, args.timeout.unwrap_or(DEFAULT_TIMEOUT), attempt).await?;
         answer.release = started.release;
         follower = ReleaseFollower::of(client, namespace, &answer);
         if let Some(release) = &follower {
@@ -142,7 +147,7 @@ pub async fn run(args: RollbackArgs, client: &Client, namespace: &str) -> CliRes
     if args.no_wait {
         return Ok(());
     }
-    Rollout::of_release(client, release).until_ready(args.timeout).await
+    Rollout::until_live(client, release, args.timeout).await
 }
 
 /// Returns the release that the operand refers to. `rollback 7` means release 7, unless a project has that name.

@@ -8,13 +8,17 @@ use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
     Key, Timestamp,
+    compose::PROJECT_LABEL,
     config_copies::label,
+    json::find_number,
     releases::{Release, ReleasePhase, ReleasedObject, patience},
     request::refusals::REFUSALS_MAX,
     resource::{JOBS, PODS},
     rollouts::workloads::{AutomaticRollback, WORKLOADS, WorkloadObjects, WorkloadVerdict, task_running_since},
     stops::STOPPED,
 };
+use k8s_openapi::api::apps::v1::Deployment;
+use serde_json::Value;
 
 use super::{
     follow::ReleaseFollower,
@@ -24,10 +28,12 @@ use super::{
 use crate::{
     cluster::{targets, workloads},
     connection::Client,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, unless_forbidden},
     follow::Wait,
     output::plain,
 };
+
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The longest time between two decisions that counts as stuck. An outage of the servers proves nothing.
 const COUNTED_GAP_MAX: Duration = Duration::from_millis(500);
@@ -56,6 +62,8 @@ pub struct Rollout<'a> {
     /// Whether the command waits for Compose tasks however long they run.
     pub awaits_long_tasks: bool,
     long_tasks: BTreeSet<Key>,
+    /// Whether slow health checks may still extend the timeout.
+    may_extend_timeout: bool,
 }
 
 /// The workloads that are not ready, from worst to best.
@@ -72,6 +80,7 @@ impl<'a> Rollout<'a> {
             is_start: false,
             awaits_long_tasks: true,
             long_tasks: BTreeSet::new(),
+            may_extend_timeout: false,
         }
     }
 
@@ -79,8 +88,11 @@ impl<'a> Rollout<'a> {
         Rollout { is_start: true, ..Rollout::of_objects(client, [workload].into(), None) }
     }
 
-    pub fn of_release(client: &'a Client, follower: ReleaseFollower<'a>) -> Rollout<'a> {
-        Rollout::of_objects(client, BTreeSet::new(), Some(follower))
+    /// Waits for the release of a command that has no manifests. The default timeout allows for slow health checks.
+    pub async fn until_live(client: &'a Client, follower: ReleaseFollower<'a>, timeout: Option<Duration>) -> CliResult {
+        let mut rollout = Rollout::of_objects(client, BTreeSet::new(), Some(follower));
+        rollout.may_extend_timeout = timeout.is_none();
+        rollout.until_ready(timeout.unwrap_or(DEFAULT_TIMEOUT)).await
     }
 
     /// Waits until the workloads are ready and the release is live. An error has a hint only if there is a release.
@@ -94,7 +106,7 @@ impl<'a> Rollout<'a> {
         outcome
     }
 
-    async fn follow(&mut self, timeout: Option<Duration>) -> CliResult {
+    async fn follow(&mut self, mut timeout: Option<Duration>) -> CliResult {
         let mut wait = Wait::new(self.client, "the rollout").timeout(timeout);
         let mut record = self.follower.as_ref().map(ReleaseFollower::watched);
         if let Some((follower, record)) = self.follower.as_ref().zip(record.as_mut()) {
@@ -156,6 +168,13 @@ impl<'a> Rollout<'a> {
             stuck_for = if patience.is_some() { stuck_for + gap.min(COUNTED_GAP_MAX) } else { Duration::ZERO };
             if patience.is_some_and(|patience| stuck_for >= patience) {
                 return Err(self.failure(release, &unready, None).await);
+            }
+
+            // The Deployments are read this late, because a release writes them only after its migration.
+            if let Some(release) = release.filter(|_| wait.is_late() && self.may_extend_timeout) {
+                self.may_extend_timeout = false;
+                timeout = Some(timeout_of_release(self.client, release).await?);
+                wait = wait.timeout(timeout);
             }
             if wait.is_late() {
                 return Err(self.failure(release, &unready, Some(wait.elapsed())).await);
@@ -360,6 +379,18 @@ impl<'a> Rollout<'a> {
     }
 }
 
+/// Returns how long to wait for the Deployments of Compose services, whose progress deadlines allow for health checks.
+pub fn default_timeout(deployments: impl Iterator<Item = Value>) -> Duration {
+    let deadlines = deployments.filter_map(|it| find_number(&it, "spec.progressDeadlineSeconds"));
+    deadlines.map(|seconds| Duration::from_secs(seconds.unsigned_abs())).fold(DEFAULT_TIMEOUT, Duration::max)
+}
+
+async fn timeout_of_release(client: &Client, release: &Release) -> CliResult<Duration> {
+    let deployments = unless_forbidden(client.api::<Deployment>(release.metadata.namespace.as_str()).all().await)?;
+    let is_of_project = |it: &Value| it["metadata"]["labels"][PROJECT_LABEL] == release.spec.project;
+    Ok(default_timeout(deployments.into_iter().flatten().filter(is_of_project)))
+}
+
 /// Returns whether a release is under way, and is not known to wait for other workloads than the `ready` ones.
 fn may_succeed_with(release: &Release, ready: &[Key]) -> bool {
     let is_ready =
@@ -380,8 +411,17 @@ fn report_outcome(release: &Release) {
 #[cfg(test)]
 mod tests {
     use copepod_api::resource::DEPLOYMENTS;
+    use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_slowest_service_extends_the_default_timeout() {
+        for (deadlines, expected) in [([60, 120], 600), ([1500, 600], 1500)] {
+            let deployments = deadlines.map(|seconds| json!({"spec": {"progressDeadlineSeconds": seconds}}));
+            assert_eq!(default_timeout(deployments.into_iter()), Duration::from_secs(expected));
+        }
+    }
 
     #[test]
     fn only_a_release_that_can_be_live_at_once_is_given_time() {
