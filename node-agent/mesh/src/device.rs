@@ -63,7 +63,7 @@ impl Device {
 }
 
 /// Sends a datagram from WireGuard's port, which only a raw socket can share with the kernel. The socket is not kept:
-/// it would get a copy of every UDP packet that the machine receives.
+/// without a filter it gets a copy of every UDP packet that the machine receives.
 pub fn send_from_port(datagram: &[u8], to: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(to), Type::RAW.nonblocking(), Some(Protocol::UDP))?;
     match to.ip() {

@@ -6,6 +6,7 @@
 
 mod control;
 mod device;
+mod echo;
 mod node_key;
 mod offload;
 mod path;
@@ -73,12 +74,15 @@ async fn run(socket: &Path) -> io::Result<()> {
             Err(error) => drop(reply.send(Err(error.to_string()))),
         }
     };
+    let (echoes, mut from_network) = mpsc::channel(QUEUE);
+    echo::listen(&echoes);
     let mut ticks = tokio::time::interval(path::TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             Some((peer, datagram)) = from_wireguard.recv() => mesh.send(&peer, datagram),
             Some((server, datagram)) = from_relay.recv() => mesh.receive(server, datagram).await,
+            Some((echo, from)) = from_network.recv() => mesh.receive_echo(echo, from),
             Some((request, reply)) = asked.recv() => mesh.answer(request, reply),
             _ = ticks.tick() => mesh.tick()?,
         }

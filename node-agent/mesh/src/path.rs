@@ -1,9 +1,11 @@
 //! Chooses between the direct path to a peer and the relay.
 //!
-//! WireGuard sends to wherever a peer's last authentic packet came from, and ignores duplicates. So no discovery
-//! protocol is needed. A peer's endpoint begins as a loopback address of this process, which passes each datagram to the
-//! relay, and now and then sends a copy straight to the peer's addresses. If a copy arrives, the peer answers directly,
-//! and both have left the relay. Copies from both sides also open NATs. If none arrives, nothing is lost.
+//! WireGuard sends to wherever a peer's last authentic packet came from, and ignores duplicates. A peer's endpoint begins
+//! as a loopback address of this process, which passes each datagram to the relay, and now and then sends a copy straight
+//! to the peer. If a copy arrives, the peer answers directly, and both have left the relay.
+//!
+//! Those answers would be lost if a firewall passed only one direction. So each round of copies begins with an echo
+//! request (`echo`), and copies go only to an address that has replied. Requests from both sides also open NATs.
 //!
 //! A peer that stops answering, or is idle for so long that a NAT may forget it, goes back to the loopback address.
 //! Idle peers exchange nothing.
@@ -72,6 +74,10 @@ pub struct PeerPath {
     busy: u32,
     /// When the last round of copies began, and the pause until the next one.
     copying: Option<(Instant, Duration)>,
+    /// The address that has replied to the echo request of this round or the previous one.
+    confirmed: Option<SocketAddr>,
+    /// This round's echo request has got a reply.
+    has_echo: bool,
 }
 
 impl PeerPath {
@@ -138,6 +144,9 @@ impl PeerPath {
             _ => PathStep::Wait,
         };
         self.expects_answer = step != PathStep::Wait;
+        if matches!(step, PathStep::Relay | PathStep::Reset) {
+            (self.confirmed, self.has_echo) = (None, false);
+        }
         if step == PathStep::Reset {
             self.stats = WireguardPeerStats::default();
         }
@@ -153,17 +162,35 @@ impl PeerPath {
         is_due
     }
 
-    /// Whether a datagram for the relay is also sent directly. Not while the peer is unheard: if only this direction is
-    /// open, a copy makes the peer answer where nothing arrives.
-    pub fn copies(&mut self, now: Instant) -> bool {
-        let (began, pause) = match self.copying {
-            Some((began, pause)) if now < began + pause => (began, pause),
+    /// Begins a round of copies if one is due, and returns whether it has. None is due while the peer is unheard.
+    pub fn begin_round(&mut self, now: Instant) -> bool {
+        let pause = match self.copying {
+            Some((began, pause)) if now < began + pause => return false,
             _ if self.unanswered >= PROBE_AT => return false,
-            Some((_, pause)) => (now, (pause * 2).min(COPY_PAUSE_MAX)),
-            None => (now, COPY_PAUSE_MIN),
+            Some((_, pause)) => (pause * 2).min(COPY_PAUSE_MAX),
+            None => COPY_PAUSE_MIN,
         };
-        self.copying = Some((began, pause));
-        now < began + COPY_FOR
+        self.copying = Some((now, pause));
+        if !std::mem::take(&mut self.has_echo) {
+            self.confirmed = None;
+        }
+        true
+    }
+
+    /// Records a reply to an echo request; the first of a round counts. Returns whether copies to its address begin now.
+    pub fn record_echo(&mut self, from: SocketAddr, now: Instant) -> bool {
+        if std::mem::replace(&mut self.has_echo, true) || self.confirmed == Some(from) {
+            return false;
+        }
+        self.confirmed = Some(from);
+        self.copying = self.copying.map(|(_, pause)| (now, pause));
+        true
+    }
+
+    /// Where a datagram for the relay is also sent directly.
+    pub fn copy_to(&self, now: Instant) -> Option<SocketAddr> {
+        let (began, _) = self.copying?;
+        self.confirmed.filter(|_| now < began + COPY_FOR)
     }
 }
 
@@ -244,8 +271,41 @@ mod tests {
     #[test]
     fn copies_become_rare_and_pause_while_the_peer_is_unheard() {
         let (mut path, start) = (PeerPath::default(), Instant::now());
-        let copied: Vec<u64> = (0..200).filter(|second| path.copies(start + Duration::from_secs(*second))).collect();
+        let copied: Vec<u64> = (0..200).filter(|second| path.begin_round(start + Duration::from_secs(*second))).collect();
         assert_eq!(copied, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert!(!steps(true, "bss").1.copies(start));
+        assert!(!steps(true, "bss").1.begin_round(start));
+    }
+
+    #[test]
+    fn copies_are_sent_only_while_echoes_return() {
+        let peer = SocketAddr::from(([192, 0, 2, 1], 8473));
+        // A round for each letter. In those with an `e`, the echo returns. In those with a `c`, a datagram is copied.
+        for (echoes, expected) in [("....", "...."), ("..ee", "..cc"), ("e...", "cc.."), ("e..e", "cc.c")] {
+            let (mut path, mut now) = (PeerPath::default(), Instant::now());
+            let mut copied = String::new();
+            for echo in echoes.chars() {
+                now += COPY_PAUSE_MAX;
+                assert!(path.begin_round(now));
+                if echo == 'e' {
+                    path.record_echo(peer, now);
+                }
+                copied.push(if path.copy_to(now) == Some(peer) { 'c' } else { '.' });
+                assert_eq!(path.copy_to(now + COPY_FOR), None);
+            }
+            assert_eq!(copied, expected, "{echoes}");
+        }
+    }
+
+    #[test]
+    fn a_direct_path_that_has_failed_needs_a_new_echo() {
+        let (mut path, now) = (steps(true, "b").1, Instant::now());
+        assert!(path.record_echo(SocketAddr::from(([192, 0, 2, 1], 8473)), now));
+        for _ in 0..RELAY_AT {
+            path.tick(WireguardPeerStats { sent: path.stats.sent + 1, ..path.stats });
+        }
+        path.tick(WireguardPeerStats { received: path.stats.received + 1, ..path.stats });
+
+        assert!(path.begin_round(now));
+        assert_eq!(path.copy_to(now), None);
     }
 }

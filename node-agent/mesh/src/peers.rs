@@ -22,6 +22,7 @@ use tokio::{net::UdpSocket, sync::mpsc, task::JoinHandle};
 use crate::{
     control::{MeshConfig, MeshNodeConfig, MeshPath, MeshPeer, MeshPeerReport, MeshReport, MeshRequest, Reply},
     device::{Device, send_from_port},
+    echo::PathEcho,
     node_key,
     path::{PathStep, PeerPath},
     relay::Relays,
@@ -61,6 +62,8 @@ struct Peer {
     socket: Arc<UdpSocket>,
     reader: JoinHandle<()>,
     path: PeerPath,
+    /// The request that tests the direct path to it.
+    echo: PathEcho,
     /// The server through which it was heard.
     server: Option<Arc<str>>,
     /// A server said that it is not connected, and it has not been heard through the relay since.
@@ -68,6 +71,15 @@ struct Peer {
     mtu: Arc<AtomicU32>,
     /// The endpoint for which `mtu` was measured.
     measured: Option<SocketAddr>,
+}
+
+impl Peer {
+    /// Where it may be reachable directly.
+    fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let last = self.path.last_direct;
+        let usual = self.config.addresses.iter().map(|address| SocketAddr::new(*address, PORT));
+        usual.filter(move |to| Some(*to) != last).chain(last)
+    }
 }
 
 impl Drop for Peer {
@@ -145,7 +157,8 @@ impl Mesh {
             read(socket.clone(), config.name.as_str().into(), self.outgoing.clone()),
         );
         let (path, mtu) = (PeerPath::default(), Arc::new(AtomicU32::new(self.node.interface.mtu)));
-        Ok(Peer { config, key, range, socket, reader, path, server: None, is_absent: false, mtu, measured: None })
+        let echo = PathEcho { is_reply: false, key, token: rand::random() };
+        Ok(Peer { config, key, range, socket, reader, path, echo, server: None, is_absent: false, mtu, measured: None })
     }
 
     /// Passes on what WireGuard has sent to a peer's loopback address.
@@ -154,13 +167,34 @@ impl Mesh {
         let datagram = RelayedDatagram { node: name.to_owned(), data };
         // This only queues the datagram, so the copies leave first.
         let is_relayed = self.relays.send(peer.server.as_deref(), &datagram) && !peer.is_absent;
-        if peer.path.copies(Instant::now()) || !is_relayed {
-            let usual = peer.config.addresses.iter().map(|address| SocketAddr::new(*address, PORT));
-            let last = peer.path.last_direct;
-            for to in usual.filter(|to| Some(*to) != last).chain(last) {
-                // This machine may have no route to some of the addresses.
-                let _ = send_from_port(&datagram.data, to);
+        let now = Instant::now();
+        if peer.path.begin_round(now) {
+            peer.addresses().for_each(|to| peer.echo.send(to));
+        }
+
+        // This machine may have no route to some of the addresses.
+        let copy = |to: SocketAddr| drop(send_from_port(&datagram.data, to));
+        if !is_relayed {
+            peer.addresses().for_each(copy);
+        } else if let Some(to) = peer.path.copy_to(now) {
+            copy(to);
+        }
+    }
+
+    /// Replies to a request for this node, or records a peer's reply.
+    pub fn receive_echo(&mut self, echo: PathEcho, from: SocketAddr) {
+        if !echo.is_reply {
+            if node_key::decode(&self.node.public_key) == Some(echo.key) {
+                PathEcho { is_reply: true, ..echo }.send(from);
             }
+            return;
+        }
+
+        let request = PathEcho { is_reply: false, ..echo };
+        let Some(peer) = self.peers.values_mut().find(|peer| peer.echo == request) else { return };
+        // The traffic that began the round may have ended, so the probe provides a datagram to copy.
+        if peer.path.record_echo(from, Instant::now()) {
+            probe(self.range, peer);
         }
     }
 
