@@ -15,6 +15,12 @@ const REDACTED: &str = "[redacted]";
 /// A line of a value, such as a configuration file, counts from this length.
 const LINE_BYTES_MIN: usize = 12;
 
+/// A value of any size is found in base64 by so many letters.
+const ENCODED_PREFIX: usize = 128;
+
+/// Words such as `CORRECT_HORSE`, which the mask takes for the names of variables.
+static CAPITAL_WORDS: LazyLock<Regex> = LazyLock::new(|| Regex::new("[A-Z0-9_]{8,}").expect("the pattern is valid"));
+
 /// The first group of each pattern is kept.
 static FORMS: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     let forms = [
@@ -49,7 +55,10 @@ impl Redactor {
 
                 // A report goes to strangers, so it also loses the lines and keywords of files.
                 let lines = value.text.lines().filter(|line| line.trim().len() >= LINE_BYTES_MIN);
-                values.extend(lines.map(|line| MaskedValue::new(key, line.as_bytes())));
+                let words = CAPITAL_WORDS.find_iter(&value.text).map(|word| word.as_str());
+                let words = words.filter(|word| word.contains('_'));
+                let parts = lines.chain(words).chain(encoded.get(..ENCODED_PREFIX));
+                values.extend(parts.map(|part| MaskedValue::new(key, part.as_bytes())));
                 values.push(value);
             }
         }
@@ -114,6 +123,16 @@ mod tests {
         {
             let secret = json!({"type": kind, "data": {"role": role, "node": node, "hash": hash}});
             assert_eq!(Redactor::of(&[secret]).unwrap().redact("server worker-1 0a1b2c3d"), expected);
+        }
+    }
+
+    #[test]
+    fn a_file_is_removed_by_its_long_words_and_in_base64() {
+        let file = format!("user ada password correcthorsebattery\nuser bob password OPEN_SESAME\n{}", "#\n".repeat(9000));
+        let encoded = STANDARD.encode(file);
+        let redactor = Redactor::of(&[json!({"data": {"users": encoded}})]).unwrap();
+        for text in ["correcthorsebattery", "OPEN_SESAME", encoded.as_str()] {
+            assert_eq!(redactor.redact(&format!("ada sent {text} twice")), "ada sent [redacted] twice");
         }
     }
 
