@@ -271,7 +271,8 @@ mod tests {
     #[test]
     fn copies_become_rare_and_pause_while_the_peer_is_unheard() {
         let (mut path, start) = (PeerPath::default(), Instant::now());
-        let copied: Vec<u64> = (0..200).filter(|second| path.begin_round(start + Duration::from_secs(*second))).collect();
+        let copied: Vec<u64> =
+            (0..200).filter(|second| path.begin_round(start + Duration::from_secs(*second))).collect();
         assert_eq!(copied, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
         assert!(!steps(true, "bss").1.begin_round(start));
     }

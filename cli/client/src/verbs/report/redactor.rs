@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_file_is_removed_by_its_long_words_and_in_base64() {
-        let file = format!("user ada password correcthorsebattery\nuser bob password OPEN_SESAME\n{}", "#\n".repeat(9000));
+        let file =
+            format!("user ada password correcthorsebattery\nuser bob password OPEN_SESAME\n{}", "#\n".repeat(9000));
         let encoded = STANDARD.encode(file);
         let redactor = Redactor::of(&[json!({"data": {"users": encoded}})]).unwrap();
         for text in ["correcthorsebattery", "OPEN_SESAME", encoded.as_str()] {
