@@ -112,10 +112,14 @@ impl StandbyUpkeep {
 
 /// Says why no round is made, or removes the status. Returns whether the claims had to be changed.
 fn report(turn: &mut Turn<'_>, task: &StandbyTask) -> bool {
+    if status::is_protected(turn.view, task) {
+        return false;
+    }
+
     let StandbyWork::Report { reason, message, interval } = &task.work else {
         return status::write(turn, task, None, &ClaimStandbys::default());
     };
-    let Some(hindered) = status::hindered(turn, task, *reason, message, *interval) else { return false };
+    let hindered = status::hindered(turn, task, *reason, message, *interval);
     let standbys = ClaimStandbys::recorded(turn.view, task);
     if status::write(turn, task, Some(&hindered), &standbys) {
         return true;

@@ -287,6 +287,29 @@ fn a_standby_that_is_turned_off_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_protected_standby_is_not_replaced_when_it_is_turned_off_and_on_while_its_node_is_down() {
+    let mut scene = Scene::with_standby("1m");
+    scene.run(5);
+    let mut status = StandbyStatus::of(scene.view().object(&claim_key()).unwrap()).unwrap();
+    status.reason = StandbyReason::SourceLost;
+    scene.put_claim(json!({"status": {"conditions": [status.condition()]}}));
+    for (node, ready) in [("n2", "Unknown"), ("n3", "True")] {
+        scene.put(NODES, "", node, json!({"status": {"conditions": [{"type": "Ready", "status": ready}]}}));
+    }
+
+    for interval in ["off", "1m", "off"] {
+        scene.put_claim(json!({"metadata": {"annotations": {STANDBY_ANNOTATION: interval}}}));
+        assert_eq!(scene.run(10), "", "{interval}");
+        assert_eq!(scene.standby_time("data"), (StandbyReason::SourceLost, status.taken), "{interval}");
+    }
+
+    // The deletion of the standby removes its node from the PV.
+    scene.put(PERSISTENT_VOLUMES, "", "pv", VolumeEdit::new().standby_node(None).patch());
+    scene.run(5);
+    assert_eq!(scene.standby(), None);
+}
+
+#[test]
 fn a_standby_is_dropped_even_if_its_node_was_given_up_before_it_had_reported_it() {
     let mut scene = Scene::with_standby("1m");
     scene.stalls_rounds = true;

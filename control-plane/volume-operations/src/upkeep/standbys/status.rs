@@ -65,22 +65,22 @@ pub fn recorded(view: &View, task: &StandbyTask) -> Option<StandbyStatus> {
     Some(status)
 }
 
-/// Returns the status that says why no round is made, or `None` if the stored one has to stay. A doubt about the source
-/// stands until a round has cleared it.
+/// Returns whether the standby may have data that its source has lost. Only a round may then change the status, even if
+/// the standby is turned off: while its node is down, nothing else prevents a new standby of the faulty source.
+pub fn is_protected(view: &View, task: &StandbyTask) -> bool {
+    recorded(view, task).is_some_and(|status| status.reason.doubts_source() && status.taken.is_some())
+}
+
+/// Returns the status that says why no round is made.
 pub fn hindered(
     turn: &Turn<'_>,
     task: &StandbyTask,
     reason: StandbyReason,
     message: &str,
     interval: Option<Duration>,
-) -> Option<StandbyStatus> {
-    let recorded = recorded(turn.view, task);
-    if recorded.as_ref().is_some_and(|recorded| recorded.reason.doubts_source() && recorded.taken.is_some()) {
-        return None;
-    }
-
-    let (node, taken) = recorded.map(|recorded| (recorded.node, recorded.taken)).unwrap_or_default();
-    Some(StandbyStatus { node, taken, interval, reason, message: message.to_owned(), since: turn.now })
+) -> StandbyStatus {
+    let (node, taken) = recorded(turn.view, task).map(|recorded| (recorded.node, recorded.taken)).unwrap_or_default();
+    StandbyStatus { node, taken, interval, reason, message: message.to_owned(), since: turn.now }
 }
 
 /// Stores a status, or removes it for `None`. Returns whether that takes a transaction. Nothing is written once a
