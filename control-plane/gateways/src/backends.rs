@@ -73,6 +73,12 @@ impl BackendContext<'_> {
 
     pub fn target(&self, service: &Object, number: u16, port: &ServicePort) -> Result<NamedTarget, GatewayFault> {
         let (namespace, name) = (service.key.namespace(), service.key.name());
+        if self.view.is_rehearsal() && service.value()["spec"]["selector"].as_object().is_none_or(|it| it.is_empty()) {
+            let message =
+                format!("the Service {namespace}/{name} has no selector, so it may lead out of this rehearsal");
+            return Err(GatewayFault::new("RefNotPermitted", message));
+        }
+
         let said = port.app_protocol.as_deref().unwrap_or_default();
         let is_http2 = self.is_grpc || ["kubernetes.io/h2c", "h2c", "grpc"].contains(&said);
         let protocol = if is_http2 { BackendProtocol::H2c } else { BackendProtocol::Http1 };

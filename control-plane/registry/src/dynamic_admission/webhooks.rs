@@ -40,6 +40,8 @@ pub struct AdmissionWebhook {
     may_fail: bool,
     /// Whether it is called again if others changed the object after it (`reinvocationPolicy`).
     is_reinvoked: bool,
+    /// Whether it is called at a URL and may have side effects. A rehearsal skips it, because it may serve production.
+    acts_outside: bool,
     timeout_seconds: u8,
     review_version: String,
 }
@@ -74,6 +76,7 @@ impl AdmissionWebhook {
             conditions: MatchConditions::of(value, &expressions::declared()),
             may_fail: text_at(value, "failurePolicy") == "Ignore",
             is_reinvoked: text_at(value, "reinvocationPolicy") == "IfNeeded",
+            acts_outside: at(value, "clientConfig.url").is_string() && text_at(value, "sideEffects") != "None",
             timeout_seconds: at(value, "timeoutSeconds").as_i64().unwrap_or(TIMEOUT).clamp(1, 30) as u8,
             review_version: version.unwrap_or("v1").to_owned(),
         }
@@ -86,6 +89,10 @@ impl AdmissionWebhook {
         attributes: &AdmissionAttributes<'_>,
         object: &Value,
     ) -> StatusResult<Option<MatchedVersion>> {
+        if self.acts_outside && txn.view.is_rehearsal() {
+            return Ok(None);
+        }
+
         let Some(found) = self.constraints.find(txn, attributes, object, false) else { return Ok(None) };
         if self.conditions.is_empty() {
             return Ok(Some(found));

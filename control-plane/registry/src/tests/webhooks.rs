@@ -1,6 +1,6 @@
 //! Admission webhooks: which are called, what they see, and what their responses do.
 
-use copepod_api::{DeleteOptions, Key, Patch, Request, RequestAction, request::TxnPurpose, resource::SERVICE_ACCOUNTS};
+use copepod_api::{DeleteOptions, Key, Patch, Request, RequestAction, backups::REHEARSAL_ANNOTATION, request::TxnPurpose, resource::SERVICE_ACCOUNTS};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, body, deployment, pod, request};
@@ -85,6 +85,30 @@ fn carry_out_all(
 
 fn create(target: &str, object: Value) -> Request {
     request(target, RequestAction::Create { object })
+}
+
+#[test]
+fn a_rehearsal_skips_a_webhook_that_has_a_url_and_side_effects() {
+    let mut fixture = Fixture::new();
+    let service = json!({"service": {"namespace": "default", "name": "hook"}});
+    let hooks = [
+        ("pure", json!({})),
+        ("outside", json!({"sideEffects": "NoneOnDryRun"})),
+        ("inside", json!({"sideEffects": "NoneOnDryRun", "clientConfig": service})),
+    ];
+    let hooks = hooks.map(|(name, more)| webhook(name, "pods", &["CREATE"], more));
+    fixture.create(MUTATING, configuration("m", json!(hooks))).unwrap();
+    let called = |fixture: &mut Fixture, name: &str| {
+        let (created, asked) = carry_out(fixture, create("pods", pod(name)), |_| allowed());
+        created.unwrap();
+        Vec::from_iter(asked.into_iter().map(|call| call.webhook))
+    };
+    assert_eq!(called(&mut fixture, "first").len(), 3);
+
+    fixture.rewrite("namespaces/kube-system", |namespace| {
+        namespace["metadata"]["annotations"] = json!({REHEARSAL_ANNOTATION: "true"});
+    });
+    assert_eq!(called(&mut fixture, "second"), ["pure.example.com", "inside.example.com"]);
 }
 
 #[test]
