@@ -16,7 +16,7 @@ use crate::{
     connection::{Client, ResponseReader, streams::ChunkReader},
     error::{CliError, CliResult, ErrorContext, refused_by_endpoint},
     os::{create_directory, stop_on_signal},
-    output::{plain, with_progress},
+    output::{counted, plain, with_progress},
 };
 
 const CUT_OFF: &str = "the download was cut off: the connection broke, or the leader could not read the backup";
@@ -36,6 +36,7 @@ pub async fn download_to_stdout(client: &Client, query: &VolumeBackupQuery) -> C
 }
 
 /// Creates the file or directory in `directory`, and returns its path. It gets its name only when it is complete.
+/// If symlinks were skipped, the other files are kept and the result is an error.
 pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, directory: &Path) -> CliResult<PathBuf> {
     let names = query.path_names();
     let name = names.last().copied().unwrap_or(&query.claim);
@@ -49,12 +50,17 @@ pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, d
 
     let selected = PathBuf::from(names.join("/"));
     let root = staging.path().join("files");
-    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &selected, &root).map(|()| root));
+    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &selected, &root).map(|n_links| (root, n_links)));
     let unpacked = with_progress(|| format!("downloading {name}"), unpacking).await.context("internal error")?;
-    let root = unpacked.map_err(|error| copepod_api::error_chain(&error)).context("nothing was restored")?;
+    let (root, n_links) = unpacked.map_err(|error| copepod_api::error_chain(&error)).context("nothing was restored")?;
 
     check_is_free(&target)?;
     fs::rename(root, &target).context(target.display())?;
+    if n_links > 0 {
+        let links = counted::<usize>(n_links, "symlink");
+        return Err(CliError::new(format!("{} was written without {links}", target.display()))
+            .hint("use --tar to download symlinks too"));
+    }
     Ok(target)
 }
 
@@ -70,8 +76,8 @@ fn check_is_free(target: &Path) -> CliResult {
     Err(CliError::new(format!("{} already exists", target.display())).hint("move it away, or use another directory"))
 }
 
-/// Unpacks the archive so that its path `selected` becomes `root`.
-fn unpack(archive: impl Read, selected: &Path, root: &Path) -> io::Result<()> {
+/// Unpacks the archive so that its path `selected` becomes `root`. Returns the number of skipped symlinks.
+fn unpack(archive: impl Read, selected: &Path, root: &Path) -> io::Result<usize> {
     // The volume's root has no entry.
     if selected.as_os_str().is_empty() {
         fs::create_dir(root)?;
@@ -80,6 +86,7 @@ fn unpack(archive: impl Read, selected: &Path, root: &Path) -> io::Result<()> {
     let mut archive = tar::Archive::new(archive);
     // Two names may be the same file on a file system that ignores case.
     archive.set_overwrite(false);
+    let mut n_links = 0;
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
@@ -92,6 +99,7 @@ fn unpack(archive: impl Read, selected: &Path, root: &Path) -> io::Result<()> {
         } else if kind.is_file() {
             entry.unpack(&target)?;
         } else {
+            n_links += usize::from(kind.is_symlink());
             eprintln!("skipped {}: not a regular file or directory", plain(&path.to_string_lossy()));
         }
     }
@@ -103,7 +111,7 @@ fn unpack(archive: impl Read, selected: &Path, root: &Path) -> io::Result<()> {
     if !root.try_exists()? {
         return Err(io::Error::other("only --tar restores symlinks and named pipes"));
     }
-    Ok(())
+    Ok(n_links)
 }
 
 /// Joins the paths, and fails if the result could be outside `root`.
@@ -166,6 +174,22 @@ mod tests {
         assert!(unpack(&archive[..1024], Path::new("a/b"), &path("cut")).is_err());
         assert!(unpack(&archive_of("../escaped")[..], Path::new(""), &path("root")).is_err());
         assert!(!path("escaped").exists());
+    }
+
+    #[test]
+    fn a_skipped_symlink_is_counted_but_a_named_pipe_is_not() {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, kind) in [("current", tar::EntryType::Symlink), ("pipe", tar::EntryType::Fifo)] {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(0);
+            builder.append_data(&mut header, name, io::empty()).unwrap();
+        }
+
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("files");
+        assert_eq!(unpack(&builder.into_inner().unwrap()[..], Path::new(""), &root).unwrap(), 1);
+        assert_eq!(fs::read_dir(root).unwrap().count(), 0);
     }
 
     #[test]
