@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use copepod_api::{
     EncodedObject, Key, Op, Precondition, Resource, Timestamp, Txn,
-    resource::{INGRESS_CLASSES, INGRESSES, SERVICES},
+    backups::{REHEARSAL_ANNOTATION, RESTORES_NAMESPACE},
+    resource::{INGRESS_CLASSES, INGRESSES, NAMESPACES, SERVICES},
 };
 use copepod_routes::{PathMatch, RouteEntry};
 use copepod_store::{View, WatchEvent};
@@ -141,6 +142,20 @@ fn ingress(host: &str, path: &str, service: &str) -> Value {
     let backend = json!({"service": {"name": service, "port": {"number": 80}}});
     let paths = json!([{"path": path, "pathType": "Prefix", "backend": backend}]);
     json!({"spec": {"ingressClassName": "copepod", "rules": [{"host": host, "http": {"paths": paths}}]}})
+}
+
+#[test]
+fn a_rehearsal_routes_only_to_services_with_a_selector() {
+    let mut cluster = Cluster::new();
+    let mark = json!({"metadata": {"annotations": {REHEARSAL_ANNOTATION: "true"}}});
+    cluster.put(NAMESPACES, "", RESTORES_NAMESPACE, mark);
+    cluster.put(GATEWAYS, "default", "front", gateway(json!([http("all", "", "Same")])));
+    let backend = json!({"name": "web", "port": 80});
+    cluster.put(HTTP_ROUTES, "default", "a", route(json!({"name": "front"}), &[], "/", backend));
+    assert_eq!(cluster.judgement("default", "a"), "1 listeners, RefNotPermitted");
+
+    cluster.put(SERVICES, "default", "web", json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}));
+    assert_eq!(cluster.judgement("default", "a"), "1 listeners, resolved");
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Admission webhooks: which are called, what they see, and what their responses do.
 
-use copepod_api::{DeleteOptions, Key, Patch, Request, RequestAction, backups::REHEARSAL_ANNOTATION, request::TxnPurpose, resource::SERVICE_ACCOUNTS};
+use copepod_api::{
+    DeleteOptions, Key, Patch, Request, RequestAction, backups::REHEARSAL_ANNOTATION, request::TxnPurpose,
+    resource::SERVICE_ACCOUNTS,
+};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, body, deployment, pod, request};

@@ -50,7 +50,8 @@ pub async fn download_to_directory(client: &Client, query: &VolumeBackupQuery, d
 
     let selected = PathBuf::from(names.join("/"));
     let root = staging.path().join("files");
-    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &selected, &root).map(|n_links| (root, n_links)));
+    let unpacking =
+        tokio::task::spawn_blocking(move || unpack(archive, &selected, &root).map(|n_links| (root, n_links)));
     let unpacked = with_progress(|| format!("downloading {name}"), unpacking).await.context("internal error")?;
     let (root, n_links) = unpacked.map_err(|error| copepod_api::error_chain(&error)).context("nothing was restored")?;
 
