@@ -5,6 +5,7 @@
 //! a Compose service that needs access to its node. The levels are the Pod Security Standards (KEP-2579).
 
 mod baseline;
+mod fixes;
 mod restricted;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use copepod_api::{
 };
 use serde_json::Value;
 
+pub use self::fixes::fixes;
 use super::{AdmissionPlugin, NONE, ObjectWrite};
 use crate::{
     json::{self, text_at},
@@ -197,11 +199,12 @@ fn validate_compose_service(
         warn_of_capped_ulimits(txn, template);
         return Ok(());
     };
-    let message = format!(
-        "violates PodSecurity {:?}: {why}; remove these settings from the Compose service, or use a namespace with the \
-         Pod Security level privileged",
+    let mut message = format!(
+        "violates PodSecurity {:?}: {why}; change the Compose service, or use a namespace with the Pod Security level \
+         privileged",
         Policy::of(namespace.value(), "enforce").name()
     );
+    message.extend(fixes(template).iter().map(|fix| format!("\n  {fix}")));
     Err(write.forbidden(workload, message).caused_by(RefusalCause::PodSecurity))
 }
 

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     Key, Object, Resource,
     compose::{
-        PROJECT_LABEL, SERVICE_LABEL,
+        PROJECT_LABEL,
         isolation::{networks_of, project_of},
         networks::{
             ENFORCED_LEVEL_LABEL, JOINED_NETWORKS_ANNOTATION, NETWORK_LABEL_PREFIX, NetworkMembership, NetworkOrigin,
         },
-        port_scopes::is_public,
     },
     config_copies::label,
     port_claims::{ClaimScope, LOOPBACK_PORTS_ANNOTATION, PORTS_HELD, PortClaim, PortSet, format_ports},
@@ -25,7 +24,7 @@ use crate::{
         confinement::priority_violation,
         pod_security::{self, TEMPLATES},
     },
-    json::{at, find_number, find_text, list_at, set_field, text_at},
+    json::{at, list_at, set_field, text_at},
 };
 
 /// The number of workloads that a refusal lists.
@@ -125,32 +124,7 @@ fn describe(pod: &Value, level: &str) -> Option<String> {
         return None;
     }
 
-    let is_compose = at(pod, "metadata.labels").get(SERVICE_LABEL).is_some();
-    let ports = list_at(pod, "spec.containers").iter().flat_map(|container| list_at(container, "ports"));
-    let port_fixes = ports.filter_map(|port| {
-        let number = find_number(port, "hostPort").filter(|number| *number != 0)?;
-        Some(match find_text(port, "hostIP") {
-            _ if !is_compose => format!("publish port {number} with a Service instead"),
-            Some("0.0.0.0") | None => format!("remove `mode: host` from port {number}"),
-            Some(address) if address.parse().is_ok_and(|address| is_public(&address)) => {
-                format!("replace the address in {address}:{number} with 0.0.0.0")
-            }
-            // Without an address, these two are public.
-            Some(address) if [80, 443].contains(&number) => {
-                format!("replace {address}:{number} with another port, without an address, which is private")
-            }
-            Some(address) => format!("remove the address from {address}:{number}, which leaves the port private"),
-        })
-    });
-
-    let paths = list_at(pod, "spec.volumes").iter().filter_map(|volume| find_text(volume, "hostPath.path"));
-    let path_fixes = paths.map(|path| match path {
-        "/etc/localtime" | "/etc/timezone" => format!("remove the mount of {path}, and set the variable TZ"),
-        _ => format!("remove the mount of {path}, or copy its files into a volume"),
-    });
-
-    let fixes: BTreeSet<String> = port_fixes.chain(path_fixes).collect();
-    let lines: Vec<String> = problems.into_iter().chain(fixes).collect();
+    let lines: Vec<String> = problems.into_iter().chain(pod_security::fixes(pod)).collect();
     Some(lines.join("\n    "))
 }
 

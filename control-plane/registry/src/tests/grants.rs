@@ -142,6 +142,21 @@ fn a_grant_lists_the_templates_and_pods_that_violate_the_level() {
 }
 
 #[test]
+fn a_compose_service_that_violates_the_level_gets_the_same_fixes() {
+    let mut world = cluster();
+    grant(&mut world).unwrap();
+    let labels = json!({"app": "db", "compose.copepod.io/service": "db"});
+    let mut db = deployment("db");
+    set_field(&mut db, ["spec", "template"], with_host_access(json!({"metadata": {"labels": labels}})));
+    set_field(&mut db, ["metadata", "labels"], labels);
+
+    let refusal = world.create("deployments", db).unwrap_err();
+    for fix in ["remove the address from 127.0.0.1:5432", "the mount of /etc/localtime, and set the variable TZ"] {
+        assert!(refusal.message().contains(fix), "{}", refusal.message());
+    }
+}
+
+#[test]
 fn a_namespace_keeps_its_shared_networks_and_loopback_ports() {
     let mut world = cluster();
     let mut web = service("web", json!({"type": "LoadBalancer"}));
