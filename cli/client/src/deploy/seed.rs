@@ -21,7 +21,7 @@ use copepod_api::{
     json::{has, list_at, set_field, text_at},
 };
 use copepod_compose::{ComposeSeed, SEEDING_ANNOTATION, SeedKind};
-use copepod_project::manifest::ObjectManifest;
+use copepod_project::{manifest::ObjectManifest, plan::DeployIntent};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube_core::params::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
@@ -56,7 +56,12 @@ pub struct SeedPlan<'a> {
 
 impl<'a> SeedPlan<'a> {
     /// Reads the local files, and obtains consent to their hazards. It changes nothing.
-    pub async fn of(client: &'a Client, manifests: &'a [ObjectManifest], seeds: &'a [ComposeSeed]) -> CliResult<Self> {
+    pub async fn of(
+        client: &'a Client,
+        manifests: &'a [ObjectManifest],
+        seeds: &'a [ComposeSeed],
+        intent: &DeployIntent,
+    ) -> CliResult<Self> {
         let mut plan = SeedPlan {
             transfers: Vec::new(),
             empty: Vec::new(),
@@ -69,7 +74,10 @@ impl<'a> SeedPlan<'a> {
             return Ok(plan);
         }
 
-        let deployer = deploy::deployer(client).await?.unwrap_or_default();
+        let deployer = match &intent.deployer {
+            Some(deployer) => deployer.clone(),
+            None => deploy::deployer(client).await?.unwrap_or_default(),
+        };
         for seed in seeds {
             let Some(claim) = claims(manifests).find(|claim| claim.name == seed.claim) else { continue };
             let Some(transfer) = SeedTransfer::prepare(client, &claim.namespace, seed, &deployer).await? else {

@@ -138,7 +138,7 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
 /// Obtains consent for an apply whose namespace is yet to be created. The apply itself reports any other problem.
 async fn review_first_apply(client: &Client, intent: &DeployIntent, checkout: &ProjectCheckout) -> CliResult {
     let Ok(plan) = gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await else { return Ok(()) };
-    seed::SeedPlan::of(client, &plan.manifests, &plan.steps.seeds).await?;
+    seed::SeedPlan::of(client, &plan.manifests, &plan.steps.seeds, intent).await?;
     if client.limits().await?.is_none() {
         return Ok(());
     }
@@ -259,7 +259,7 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
         );
     }
     client.obtain_consent(plan.hazards.clone()).await?;
-    let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    let mut files = seed::SeedPlan::of(client, manifests, &steps.seeds, intent).await?;
     files.is_forced = apply.options.force;
     if apply.dry_run {
         files.print();

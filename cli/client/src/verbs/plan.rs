@@ -119,7 +119,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     set_field(&mut forecast, ["images"], json!(images.choices));
     set_field(&mut forecast, ["bindMounts"], steps.binds.iter().map(|bind| bind.to_json()).collect());
 
-    let files = seed::SeedPlan::of(client, manifests, &steps.seeds).await?;
+    let files = seed::SeedPlan::of(client, manifests, &steps.seeds, &intent).await?;
     client.obtain_consent(files.possible_replacements()).await?;
     set_field(&mut forecast, ["sentFiles"], files.to_json());
     if plan.output.is_none() {

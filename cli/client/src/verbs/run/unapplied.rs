@@ -69,7 +69,7 @@ pub async fn prepare(client: &Client, namespace: &str, service: &str, timeout: D
         transactions.send_whole(true).await?;
 
         // Standard output belongs to the command.
-        let mut files = SeedPlan::of(client, manifests, &plan.steps.seeds).await?;
+        let mut files = SeedPlan::of(client, manifests, &plan.steps.seeds, &intent).await?;
         files.report = |line| eprintln!("{line}");
         files.send(client, manifests, timeout).await?;
         transactions.send_whole(false).await?;
