@@ -44,11 +44,11 @@ struct ParsedSources {
     mistakes: Vec<CliError>,
 }
 
-/// Prints the line that lists what stays on this machine.
+/// Prints the line that lists what uploaded directories leave out.
 pub fn print_left_out(steps: &copepod_compose::ComposeSteps) {
     if !steps.left_out.is_empty() {
         let paths = abridged(steps.left_out.iter().map(|path| plain(path)), LEFT_OUT_LISTED_MAX);
-        eprintln!("note: .git and what Git ignores are not uploaded: {paths}");
+        eprintln!("note: uploaded directories leave out .git and what Git ignores: {paths}");
     }
 }
 

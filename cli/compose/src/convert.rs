@@ -254,6 +254,7 @@ impl<'a> Project<'a> {
             security::add(self, &mut pod, member)?;
             mounts::add(self, &mut pod, member)?;
             image_volumes::add(self, &mut pod, member)?;
+            binds::exposure::check(self, &pod, member)?;
             image_volumes::mark_uninspected(self, &mut pod, member)?;
             machine::add_devices(self, &mut pod, member)?;
             machine::add_sysctls(self, &mut pod, member)?;

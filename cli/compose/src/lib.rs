@@ -63,6 +63,11 @@ pub trait ComposeHost {
         Vec::new()
     }
 
+    /// Returns whether Git ignores a file, a directory or all of its content. The path does not have to exist.
+    fn is_ignored(&self, _path: &Path) -> bool {
+        false
+    }
+
     /// Returns why the source of a bind mount is not uploaded. `directories` are those of the project and of the
     /// Compose file. `is_from_home` is true if the path begins with `~`.
     fn withheld(&self, _path: &Path, _directories: [&Path; 2], _is_from_home: bool) -> Option<WithheldMount> {
@@ -247,7 +252,7 @@ pub struct ComposeSteps {
     /// The running projects that this apply closes to other namespaces.
     pub newly_isolated: Vec<String>,
     pub removed_files: Vec<RemovedFiles>,
-    /// The paths within uploaded directories that stay on this machine, relative to the project.
+    /// The paths within uploaded directories that are left out, relative to the project, each with its exceptions.
     pub left_out: BTreeSet<String>,
     /// The local files that are copied into Secrets, by a name that is the same in every checkout.
     pub copied_files: BTreeMap<String, CopiedLocalFile>,

@@ -46,6 +46,7 @@ thread_local! {
 
     /// The tracked files of each mount are hashed only once, too.
     static TRACKED: RefCell<BTreeMap<PathBuf, Result<Option<TrackedFiles>, String>>> = RefCell::default();
+    static IGNORED: RefCell<BTreeMap<PathBuf, bool>> = RefCell::default();
 }
 
 #[derive(Args, Default)]
@@ -290,6 +291,13 @@ impl ComposeHost for Machine {
         let Some(top) = os::canonical(directory).ok().filter(|_| self.only.is_none()) else { return Vec::new() };
         let Ok(paths) = mounted_tree::left_out(&top) else { return Vec::new() };
         paths.iter().filter_map(|path| path.strip_prefix(&top).ok()).map(with_slashes).collect()
+    }
+
+    fn is_ignored(&self, path: &Path) -> bool {
+        let real = os::canonical(path).unwrap_or_else(|_| path.to_owned());
+        // Errors are reported when the files are read.
+        let ask = || CHECKOUT.with(|checkout| checkout.is_ignored(&real).unwrap_or(false));
+        self.only.is_none() && IGNORED.with_borrow_mut(|known| *known.entry(path.to_owned()).or_insert_with(ask))
     }
 
     fn withheld(&self, path: &Path, directories: [&Path; 2], is_from_home: bool) -> Option<WithheldMount> {

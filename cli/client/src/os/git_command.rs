@@ -11,15 +11,28 @@ use copepod_compose::with_slashes;
 
 /// Returns those of the paths below `top` that Git ignores, or would ignore if they existed and were untracked.
 pub fn ignored(top: &Path, paths: &[&str]) -> Option<BTreeSet<String>> {
+    let found = ignored_bytes(top, paths)?;
+    Some(found.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect())
+}
+
+/// As `ignored`, for paths in any encoding.
+pub fn ignored_bytes(top: &Path, paths: &[impl AsRef<[u8]>]) -> Option<BTreeSet<Vec<u8>>> {
     let directory = top.ancestors().find(|directory| directory.is_dir())?;
     let prefix = with_slashes(&top.strip_prefix(directory).ok()?.join(""));
     let prefix = if prefix.is_empty() { "./".to_owned() } else { format!("./{}/", prefix.trim_end_matches('/')) };
 
-    let input = input_of(&paths.iter().flat_map(|path| [&prefix, *path, "\0"]).collect::<String>())?;
+    let mut input = Vec::new();
+    for path in paths {
+        input.extend_from_slice(prefix.as_bytes());
+        input.extend_from_slice(path.as_ref());
+        input.push(0);
+    }
+
     // The status 1 means that no path is ignored.
-    let output = run(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input)?;
-    let listed = matches!(output.status.code(), Some(0 | 1)).then(|| String::from_utf8_lossy(&output.stdout))?;
-    Some(listed.split_terminator('\0').filter_map(|path| path.strip_prefix(&prefix)).map(str::to_owned).collect())
+    let output = run(directory, &["check-ignore", "-z", "--stdin", "--no-index"], input_of(input)?)?;
+    let listed = matches!(output.status.code(), Some(0 | 1)).then_some(output.stdout)?;
+    let found = listed.split(|byte| *byte == 0).filter_map(|path| path.strip_prefix(prefix.as_bytes()));
+    Some(found.map(<[u8]>::to_vec).collect())
 }
 
 /// Returns whether Git ignores a new file in a directory. The directory does not have to be readable.
@@ -33,9 +46,9 @@ pub fn git(directory: &Path, words: &[&str]) -> Option<String> {
     git_with_input(directory, words, Stdio::null())
 }
 
-pub fn input_of(text: &str) -> Option<Stdio> {
+pub fn input_of(content: impl AsRef<[u8]>) -> Option<Stdio> {
     let mut file = tempfile::tempfile().ok()?;
-    file.write_all(text.as_bytes()).ok()?;
+    file.write_all(content.as_ref()).ok()?;
     file.rewind().ok()?;
     Some(file.into())
 }

@@ -1,5 +1,6 @@
 //! Bind mounts. The project's directory is not on the nodes, so a path in it becomes a read-only copy or a PVC.
 
+pub(super) mod exposure;
 mod rule;
 pub(super) mod tracked;
 
@@ -50,6 +51,13 @@ pub(super) fn all<'a>(project: &Project<'a>) -> Vec<ProjectBind<'a>> {
                 None => binds.push(bind),
             }
         }
+    }
+
+    let paths = Vec::from_iter(binds.iter().map(|bind| bind.path.clone()));
+    for bind in binds.iter_mut().filter(|bind| bind.withheld.is_none()) {
+        let mut others = paths.iter().filter(|other| **other != bind.path);
+        let is_nested = others.any(|other| other.starts_with(&bind.path) || bind.path.starts_with(other));
+        bind.is_ignored = is_nested && project.host.is_ignored(&bind.path);
     }
     binds
 }

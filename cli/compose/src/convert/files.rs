@@ -62,7 +62,15 @@ impl CopiedFiles {
 /// Records what an upload of a directory leaves out. A path that has a mount of its own is judged by that mount.
 pub(super) fn note_left_out(project: &mut Project, directory: &Path) {
     for name in left_out(project, directory) {
-        project.steps.left_out.insert(env_file_key(&project.model.directory, &directory.join(name)));
+        let path = directory.join(name);
+        let mut shown = env_file_key(&project.model.directory, &path);
+
+        let inner = project.binds.iter().filter(|bind| bind.withheld.is_none() && bind.path.starts_with(&path));
+        let exceptions = Vec::from_iter(inner.map(|bind| bind.key.as_str()));
+        if !exceptions.is_empty() {
+            shown = format!("{shown} (except {})", exceptions.join(", "));
+        }
+        project.steps.left_out.insert(shown);
     }
 }
 

@@ -9,7 +9,7 @@ use super::*;
 
 /// A checkout with these files. Git tracks those whose text begins with `tracked`, and those with `private` have mode 0600.
 /// The text of the file `owner` is the UID that owns `key`. People have UIDs from 500 on. Git ignores the files
-/// whose text is `ignored`. The file `outside` puts all mounts outside the project.
+/// whose text is `ignored`, and the directory `private`. The file `outside` puts all mounts outside the project.
 struct Checkout<'a>(Files<'a>);
 
 impl ComposeHost for Checkout<'_> {
@@ -40,7 +40,13 @@ impl ComposeHost for Checkout<'_> {
 
     fn left_out(&self, directory: &Path) -> Vec<String> {
         let ignored = self.0.files(directory).unwrap().into_iter().flatten().filter(|file| file.content == b"ignored");
-        ignored.map(|file| file.path).filter(|path| !path.is_empty()).collect()
+        let names =
+            ignored.map(|file| if file.path.starts_with("private/") { "private".to_owned() } else { file.path });
+        names.filter(|path| !path.is_empty()).collect()
+    }
+
+    fn is_ignored(&self, path: &Path) -> bool {
+        path.starts_with("/shop/private") || self.text(path).unwrap().is_some_and(|text| text == "ignored")
     }
 
     fn withheld(&self, path: &Path, _: [&Path; 2], _: bool) -> Option<WithheldMount> {
@@ -86,10 +92,25 @@ fn try_convert(
     files: &str,
 ) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let text = format!("services: {{web: {{image: web, restart: always, {keys}}}}}\nsecrets: {{key: {{file: key}}}}");
+    convert_text(is_portable, live, &text, files)
+}
+
+/// Converts `web` with these keys, and `db` with these volumes.
+fn try_pair(live: &[Value], web: &str, db: &str, files: &str) -> Result<ConvertedProject, Vec<ComposeMessage>> {
+    let text = format!("services: {{db: {{image: db, volumes: [{db}]}}, web: {{image: web, {web}}}}}");
+    convert_text(false, live, &text, files)
+}
+
+fn convert_text(
+    is_portable: bool,
+    live: &[Value],
+    text: &str,
+    files: &str,
+) -> Result<ConvertedProject, Vec<ComposeMessage>> {
     let files = files.split_whitespace().map(|file| file.split_once('=').unwrap());
     let host = Checkout(Files(files.map(|(name, text)| (Path::new("/shop").join(name), text)).collect()));
 
-    let files = vec![("compose.yaml", text.as_str())];
+    let files = vec![("compose.yaml", text)];
     convert(&ComposeProject { files, directory: "/shop".into(), live, is_portable, ..ComposeProject::default() }, &host)
 }
 
@@ -320,6 +341,58 @@ fn a_running_copy_keeps_an_ignored_file_only_with_a_mount_of_its_own() {
 
     let steps = apply(&live, "./a:/a:ro, ./a/c:/a/c:ro", files).steps;
     assert!(steps.left_out.is_empty() && steps.removed_files.is_empty());
+}
+
+#[test]
+fn an_ignored_file_that_is_only_read_stays_out_of_the_volume_above_it() {
+    let project = try_pair(&[], "volumes: ['.:/www']", "./key:/k:ro", "index=tracked key=ignored").unwrap();
+    assert_eq!(kinds(&project), "copy writable");
+    assert!(project.steps.seeds[0].sub_paths.is_empty());
+
+    let within_ignored = try_pair(&[], "volumes: [./private:/a]", "./private/key:/k:ro", "private/key=new").unwrap();
+    assert_eq!(kinds(&within_ignored), "view writable");
+}
+
+#[test]
+fn a_service_must_hide_or_specify_the_ignored_paths_of_others() {
+    const HIDE: &str = "`tmpfs: [/www/private/db]`";
+    let (writer, reader, data) = ("./private/db:/db", "./private/db:/db:ro", "private/db/a=new");
+    for (web, db, files, expected) in [
+        ("volumes: ['.:/www']", writer, data, Some(HIDE)),
+        ("volumes: ['.:/www']", writer, "", Some("`./private/db:/www/private/db`")),
+        ("volumes: ['.:/www:ro']", writer, "", Some("`./private/db:/www/private/db:ro`")),
+        ("volumes: ['.:/www']", reader, data, Some(HIDE)),
+        ("volumes: ['.:/www']", "./key:/key", "key=ignored", Some("mount only the directories")),
+        ("volumes: ['.:/www']", reader, "", None),
+        ("volumes: ['.:/www']", "./public:/db", "public/a=new", None),
+        ("volumes: ['.:/www'], tmpfs: [/www/private/db]", writer, data, None),
+        ("volumes: ['.:/www:ro'], tmpfs: [/www/private/db]", writer, data, None),
+        ("volumes: ['.:/www', /www/private]", writer, data, None),
+        ("volumes: ['.:/www', ./private/db:/www/private/db]", writer, data, None),
+        ("volumes: ['.:/www'], volumes_from: [db]", writer, data, None),
+        ("volumes: [./private:/www]", writer, data, None),
+    ] {
+        let refusal = try_pair(&[], web, db, &format!("index=tracked {files}")).err().map(|all| all[0].to_string());
+        assert_eq!(refusal.is_some(), expected.is_some(), "{web} and {db}: {refusal:?}");
+        assert!(refusal.iter().zip(expected).all(|(text, part)| text.contains(part)), "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_running_service_keeps_the_ignored_paths_of_others_with_a_warning() {
+    let (web, db) = ("volumes: ['.:/www']", "./key:/k:ro");
+    let live = objects(&try_pair(&[], web, db, "index=tracked key=new").unwrap());
+
+    let kept = try_pair(&live, web, db, "index=tracked key=ignored").unwrap();
+    assert_eq!(kinds(&kept), "view writable");
+    assert!(kept.warnings.iter().any(|it| it.to_string().contains("web can read ./key")), "{:?}", kept.warnings);
+    assert!(try_pair(&live, web, "./key:/k:ro, ./private:/db", "index=tracked key=ignored").is_err());
+}
+
+#[test]
+fn the_list_of_what_is_left_out_has_its_exceptions() {
+    let steps = apply(&[], "'.:/www', ./private/db:/db", "index=tracked private/a=ignored private/db/a=new").steps;
+    assert_eq!(Vec::from_iter(steps.left_out), ["private (except private/db)"]);
 }
 
 #[test]

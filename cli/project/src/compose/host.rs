@@ -360,6 +360,14 @@ impl ComposeHost for ProjectHost<'_> {
         self.machine.left_out(directory)
     }
 
+    fn is_ignored(&self, path: &Path) -> bool {
+        let is_ignored = self.machine.is_ignored(path);
+        let mut recording = self.recording.borrow_mut();
+        let key = recording.key(path);
+        recording.ignored.extend(is_ignored.then_some(key));
+        is_ignored
+    }
+
     fn withheld(&self, path: &Path, directories: [&Path; 2], is_from_home: bool) -> Option<WithheldMount> {
         let withheld = self.machine.withheld(path, directories, is_from_home)?;
         let mut recording = self.recording.borrow_mut();

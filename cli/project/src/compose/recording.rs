@@ -60,6 +60,9 @@ pub struct ProjectRecording {
     /// The sources of the bind mounts that upload nothing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub withheld: BTreeSet<String>,
+    /// The sources of nested bind mounts that Git ignores.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ignored: BTreeSet<String>,
     /// Who has deployed the present content of each untracked file, and of each variable from such a file.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub file_senders: SenderMarks,
@@ -198,6 +201,10 @@ impl ComposeHost for ProjectRecording {
 
     fn is_too_large(&self, path: &Path) -> bool {
         self.too_large.contains(&self.key(path))
+    }
+
+    fn is_ignored(&self, path: &Path) -> bool {
+        self.ignored.contains(&self.key(path))
     }
 
     fn withheld(&self, path: &Path, _: [&Path; 2], _: bool) -> Option<WithheldMount> {

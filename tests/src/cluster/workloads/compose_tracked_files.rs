@@ -109,7 +109,7 @@ fn ignored_files_are_sent_only_if_they_are_mounted_and_until_the_service_writes(
     let project = PROJECT.replace(r#""./site:/site""#, r#""./site:/site", "./site/dist:/site/dist""#);
     fs::write(shop.directory.join("compose.yaml"), project.replace("$IMAGE", BUSYBOX)).expect("written");
     shop.edit("mkdir dist; echo v1 | tee index dist/a own.key");
-    assert!(shop.apply().contains("are not uploaded: site/own.key\n"));
+    assert!(shop.apply().contains("what Git ignores: site/own.key\n"));
 
     shop.edit("rm dist/a; echo v2 | tee index dist/b");
     assert!(!shop.deploy(&["plan"]).1.contains("nothing would change"));

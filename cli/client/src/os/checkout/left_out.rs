@@ -71,6 +71,14 @@ impl Checkout {
         Ok(left_out)
     }
 
+    /// Returns whether Git ignores a canonical path, or all that is in it. The path does not have to exist.
+    pub fn is_ignored(&self, path: &Path) -> io::Result<bool> {
+        if self.has_entry(path)? {
+            return Ok(false);
+        }
+        Ok(self.rules_for(path, &self.indexed_below(path)?)? == IgnoreRules::Suspended)
+    }
+
     /// Returns the entries of the index below a directory. A submodule is one entry.
     fn indexed_below(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let Some((top, index)) = self.index_for(directory)? else { return Ok(Vec::new()) };
@@ -151,21 +159,26 @@ fn is_unreadable_and_ignored(directory: &Path) -> bool {
 }
 
 fn ignored_among(top: &Path, paths: Vec<&PathBuf>) -> io::Result<Vec<PathBuf>> {
-    let names: Vec<String> = paths.iter().map(|path| with_slashes(path.strip_prefix(top).unwrap_or(path))).collect();
+    let names = Vec::from_iter(paths.iter().map(|path| name_for_git(path.strip_prefix(top).unwrap_or(path))));
     let Some(first) = names.first() else { return Ok(Vec::new()) };
 
-    let ignored = git_command::ignored(top, &Vec::from_iter(names.iter().map(String::as_str))).ok_or_else(|| {
+    let ignored = git_command::ignored_bytes(top, &names).ok_or_else(|| {
         io::Error::other(format!(
-            "cannot tell whether Git ignores {first}, because `git check-ignore` has failed; install Git, and check \
-             that `git status` works there"
+            "cannot tell whether Git ignores {}, because `git check-ignore` has failed; install Git, and check that \
+             `git status` works there",
+            String::from_utf8_lossy(first)
         ))
     })?;
-    Ok(paths
-        .into_iter()
-        .zip(&names)
-        .filter(|(_, name)| ignored.contains(*name))
-        .map(|(path, _)| path.clone())
-        .collect())
+    let found = paths.into_iter().zip(&names).filter(|(_, name)| ignored.contains(*name));
+    Ok(found.map(|(path, _)| path.clone()).collect())
+}
+
+/// Returns a relative path as Git matches it. On Unix, a name does not have to be UTF-8.
+fn name_for_git(path: &Path) -> Vec<u8> {
+    match path.to_str() {
+        Some(_) => with_slashes(path).into_bytes(),
+        None => path.as_os_str().as_encoded_bytes().to_vec(),
+    }
 }
 
 #[cfg(all(test, unix))]
@@ -211,6 +224,28 @@ mod tests {
             assert_eq!(Vec::from_iter(names).join(" "), expected, "{}", mount.display());
         }
         assert!(Checkout::default().left_out(&top.join(".git/config"), &[]).is_err());
+
+        for (path, is_ignored) in [
+            ("site/a.key", true),
+            ("site/forced.key", false),
+            ("site/new", false),
+            ("built", true),
+            ("missing/store", true),
+            ("missing/other", false),
+        ] {
+            assert_eq!(Checkout::default().is_ignored(&top.join(path)).unwrap(), is_ignored, "{path}");
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    #[ignore = "needs git"]
+    fn an_ignored_name_does_not_have_to_be_utf_8() {
+        let (_directory, top) = prepared(r"git init -q; printf 'a\351\n' >.gitignore; touch $(printf 'a\351 a\350')");
+
+        let paths = Checkout::default().left_out(&top, &[]).unwrap();
+        let names = Vec::from_iter(paths.iter().map(|path| name_for_git(path.strip_prefix(&top).unwrap())));
+        assert_eq!(names, [b".git".to_vec(), b"a\xe9".to_vec()]);
     }
 
     #[test]

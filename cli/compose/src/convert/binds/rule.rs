@@ -40,6 +40,8 @@ pub(in crate::convert) struct ProjectBind<'a> {
     pub extension: Option<&'a YamlNode>,
     /// If this is set, nothing may be read from the path.
     pub withheld: Option<WithheldMount>,
+    /// Whether Git ignores it. This is set only for a path that is above or below another mounted one.
+    pub is_ignored: bool,
 }
 
 /// Where the files of a bind mount are.
@@ -65,7 +67,7 @@ impl<'a> ProjectBind<'a> {
         }
 
         // Even with `:ro`, a service has to see what another one writes to a directory above.
-        match self.enclosing(project) {
+        match self.enclosing(project).filter(|_| !self.is_separate_file(project)) {
             Some(outer) => BindStorage::Within(outer),
             None if self.is_marked_read_only => BindStorage::Copy,
             None => BindStorage::Volume,
@@ -131,6 +133,23 @@ impl<'a> ProjectBind<'a> {
 
     pub(super) fn has_live_mirror(&self, project: &Project) -> bool {
         !live_mounts(project, &self.mirror_name(project)).is_empty()
+    }
+
+    /// Returns whether running services have it in the PVC of `owner`, and this container mounts that PVC.
+    pub(super) fn is_running_in(&self, project: &Project<'a>, owner: &ProjectBind, container: &str) -> bool {
+        let mounts = live_mounts(project, &owner.claim_name(project));
+        let below = self.below(owner);
+        let is_there =
+            below.is_none() || mounts.iter().any(|(_, mount)| find_text(mount, "subPath") == below.as_deref());
+        is_there && mounts.iter().any(|(name, _)| *name == container)
+    }
+
+    /// Returns whether it is an ignored file that is only read, and that the mounts above it leave out.
+    fn is_separate_file(&self, project: &Project) -> bool {
+        self.is_ignored
+            && self.is_marked_read_only
+            && self.is_file(project)
+            && !project.binds.iter().any(|outer| outer.is_ignored && self.below(outer).is_some())
     }
 
     /// Only a release can update the tracked files in a PVC, so all tracked paths of portable objects are copies.
