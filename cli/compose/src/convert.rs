@@ -48,7 +48,6 @@ use copepod_api::{
         port_scopes::{PORT_SCOPES_ANNOTATION, PortScopes},
     },
     json::list,
-    port_claims::ProtocolPort,
     pushed_images,
 };
 use serde_json::{Value, json};
@@ -124,8 +123,6 @@ struct Pod<'a> {
     secret_values: secret_values::SecretValues,
     /// Two of them must not run at once, as they would write the same files or need the same port.
     is_exclusive: bool,
-    /// The ports of its containers that anybody can reach, each with its item of `ports`.
-    public_ports: Vec<(ProtocolPort, &'a YamlNode)>,
     /// Of the content of the ConfigMaps and Secrets that are made for it.
     configuration: Sha256,
 }
@@ -241,7 +238,6 @@ impl<'a> Project<'a> {
             container: Value::Null,
             secret_values: Default::default(),
             is_exclusive: false,
-            public_ports: Vec::new(),
             configuration: Sha256::new(),
         };
         for member in self.members(service) {

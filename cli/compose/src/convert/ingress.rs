@@ -41,7 +41,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut V
         let exposed = project.exposed.entry(pod.name.clone()).or_default();
         let port = http_port(extension, exposed)?;
         if check.is_guarded {
-            ports::refuse_direct_access(pod, port)?;
+            ports::refuse_direct_access(pod.service, port)?;
         }
         push(exposed, ports::exposed(port.into(), "TCP"));
         push(open, json!({"port": port, "protocol": "TCP"}));

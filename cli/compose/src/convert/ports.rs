@@ -103,7 +103,6 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
         if scope != Some(PortScope::Private) && !is_loopback(binding) {
             group.has_public_port = true;
             group.needs_all_nodes |= item.is_map() && item.text_at("mode")? == Some("ingress");
-            pod.public_ports.push(((protocol, target), item));
         }
     }
 
@@ -119,19 +118,21 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
     Ok(open)
 }
 
-/// Refuses the settings with which anybody reaches a guarded port without passing the gateway.
-pub(super) fn refuse_direct_access(pod: &Pod, port: u16) -> Checked {
+/// Refuses the settings with which clients reach a guarded port without passing the gateway. A private port counts,
+/// because it admits the pods of all namespaces.
+pub(super) fn refuse_direct_access(service: &YamlNode, port: u16) -> Checked {
     let why = format!("clients could reach port {port} directly, without the access rules in the labels");
-    if pod.service.text_at("network_mode")? == Some("host") {
-        return Err(pod.service.require("network_mode")?.message(format!("{why}; remove this key")));
+    if service.text_at("network_mode")? == Some("host") {
+        return Err(service.require("network_mode")?.message(format!("{why}; remove this key")));
     }
 
-    match pod.public_ports.iter().find(|(target, _)| *target == ("TCP", port)) {
-        Some((_, item)) => {
-            Err(item.message(format!("{why}, because this port is public; use `expose` instead, or a private port")))
+    for item in service.items("ports")? {
+        let Mapping { address, targets, protocol, .. } = parse(item)?;
+        if protocol == "TCP" && targets.contains(&port) && !address.is_some_and(|address| address.is_loopback()) {
+            return Err(item.message(format!("{why}; use `expose` instead, or publish the port at 127.0.0.1")));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Returns each port of a service's `ports`, with the scope that the file asks for.

@@ -105,14 +105,12 @@ fn a_new_public_port_of_a_service_with_a_volume_sees_its_clients() {
 }
 
 #[test]
-fn only_a_public_port_is_refused_beside_an_access_rule() {
+fn only_a_loopback_port_is_allowed_beside_an_access_rule() {
     let site = "x-copepod: {host: a.test}, labels: {nginx.ingress.kubernetes.io/allowlist-source-range: 192.0.2.0/24}";
-    let is_refused = |project, port: &str| objects(project, &format!("{site}, ports: ['{port}']")).is_err();
+    let convert = |port: &str| objects(ComposeProject::default(), &format!("{site}, ports: [{port}]"));
 
-    assert!(!is_refused(ComposeProject::default(), "8080:80"));
-    assert!(is_refused(ComposeProject::default(), "0.0.0.0:8080:80"));
-
-    let live = &without_scopes("ports: ['8080:80']");
-    let previous_level = ComposeProject { live, private_ports_refusal: Some("too early"), ..ComposeProject::default() };
-    assert!(is_refused(previous_level, "8080:80"));
+    assert!(convert("'127.0.0.1:8080:80'").is_ok());
+    for port in ["'8080:80'", "80", "'10.0.0.5:8080:80'", "'0.0.0.0:8080:80'", "{target: 80, published: 81, mode: host}"] {
+        assert!(convert(port).unwrap_err().contains("reach port 80 directly"), "{port}");
+    }
 }

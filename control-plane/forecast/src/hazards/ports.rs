@@ -2,7 +2,7 @@
 //!
 //! - `closes-port`: a public Compose port becomes private, because its file does not have the address `0.0.0.0`.
 //! - `opens-port`: a Compose port becomes public, although no current file says so.
-//! - `opens-site`: a new public port leads past the access rules of a site.
+//! - `opens-site`: a new public or private port leads past the access rules of a site.
 
 use std::collections::BTreeSet;
 

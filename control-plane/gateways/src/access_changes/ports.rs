@@ -7,7 +7,7 @@ use copepod_api::{
     compose::{
         pod_template,
         port_scopes::PortScopes,
-        published_ports::{PublishedPort, container_ports, selects, service_target},
+        published_ports::{PortReach, PublishedPort, container_ports, selects, service_target},
     },
     json::{at, list_at, text_at},
     resource::{DAEMON_SETS, DEPLOYMENTS, INGRESSES, JOBS, SERVICES, STATEFUL_SETS},
@@ -37,7 +37,7 @@ pub struct GuardedBackend {
     port: Value,
 }
 
-/// An open port that leads to the same container port as a guarded backend.
+/// A public or private port that leads to the same container port as a guarded backend.
 pub struct SiteBypass<'a> {
     pub backend: &'a GuardedBackend,
     pub port: PublishedPort,
@@ -90,9 +90,12 @@ impl NamespacePorts {
                     continue;
                 };
 
-                let known = before.workloads.get(key).map(|it| before.open_ports_to(pod_template(it), target));
+                let known = before.workloads.get(key).map(|it| before.direct_ports_to(pod_template(it), target));
                 let known = known.unwrap_or_default();
-                let added = self.open_ports_to(template, target).into_iter().filter(|it| !it.is_open_in(&known));
+                let is_known = |port: &PublishedPort| {
+                    known.iter().any(|old| port.is_same(old) && (old.is_open() || !port.is_open()))
+                };
+                let added = self.direct_ports_to(template, target).into_iter().filter(|it| !is_known(it));
                 bypasses.extend(added.map(|port| SiteBypass { backend, port }));
             }
         }
@@ -115,9 +118,11 @@ impl NamespacePorts {
         container_port(template, service_target(entry)).filter(|_| selects(service, template))
     }
 
-    fn open_ports_to(&self, template: &Value, target: i64) -> Vec<PublishedPort> {
+    /// Private ports count, because they admit the pods of all namespaces.
+    fn direct_ports_to(&self, template: &Value, target: i64) -> Vec<PublishedPort> {
         let mut ports = PublishedPort::of_template(template, &self.services);
-        ports.retain(|it| it.is_open() && it.port.0 == "TCP" && container_port(template, &it.target) == Some(target));
+        ports.retain(|it| it.is_open() || it.reach() == PortReach::Private);
+        ports.retain(|it| it.port.0 == "TCP" && container_port(template, &it.target) == Some(target));
         ports
     }
 }

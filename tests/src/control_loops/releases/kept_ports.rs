@@ -119,7 +119,7 @@ fn a_change_of_reach_that_no_file_asks_for_is_a_hazard() {
 }
 
 #[test]
-fn a_new_public_port_beside_a_protected_site_is_a_hazard() {
+fn a_new_port_beside_a_protected_site_is_a_hazard() {
     let mut cluster = cluster();
     let site = [service("web", "ClusterIP", ""), ingress("web", "/", true), users("ann")];
     cluster.release(version(1, &site)).unwrap();
@@ -128,7 +128,10 @@ fn a_new_public_port_beside_a_protected_site_is_a_hazard() {
     assert_eq!(hazards(&cluster, &[published(PUBLIC)]), "opens-site:a.test/");
     assert_eq!(hazards(&cluster, &[published(PUBLIC), deletion]), "opens-site:a.test/");
     assert_eq!(hazards(&cluster, &[service("web", "NodePort", PUBLIC)]), "opens-site:a.test/");
-    assert_eq!(hazards(&cluster, &[published(PRIVATE)]), "");
+    assert_eq!(hazards(&cluster, &[published(PRIVATE)]), "opens-site:a.test/");
+
+    cluster.submit(&[published(PRIVATE)]);
+    assert_eq!(hazards(&cluster, &[published(PUBLIC)]), "opens-site:a.test/");
 
     cluster.submit(&[published(PUBLIC)]);
     assert_eq!(hazards(&cluster, &[published("")]), "");
