@@ -15,7 +15,7 @@ use copepod_api::{
     releases::{ReleaseCause, ReleaseSpec},
     resource::{INGRESSES, SERVICES},
 };
-use copepod_gateways::access_changes::ports::{GuardedBackend, NamespacePorts, concerns_ports};
+use copepod_gateways::access_changes::ports::{GuardedBackend, NamespacePorts, concerns_ports, was_open};
 use copepod_store::View;
 use serde_json::{Value, json};
 
@@ -93,8 +93,9 @@ fn reopened_ports(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &[
     let replaces_gateway =
         |port: &PublishedPort| has_only_open_sites && port.is_web() && !running.iter().any(|it| it.is_same(port));
 
-    let mut reopened = after.of_compose();
-    reopened.retain(|port| port.is_open() && !port.is_open_in(&running) && !replaces_gateway(port));
+    let restored = after.of_compose();
+    let mut reopened = restored.clone();
+    reopened.retain(|port| port.is_open() && !was_open(port, &running, &restored) && !replaces_gateway(port));
 
     // A variable can publish a port that the files did not publish with its previous value.
     if spec.cause == ReleaseCause::Variables && !reopened.is_empty() {
@@ -103,7 +104,7 @@ fn reopened_ports(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &[
             released.write(&object.key(namespace), Some(manifest));
         }
         let released = released.of_compose();
-        reopened.retain(|port| port.is_open_in(&released));
+        reopened.retain(|port| was_open(port, &released, &restored));
     }
 
     // Nobody reviews an automatic rollback, so it must not restore a manifest's way past the access rules either.

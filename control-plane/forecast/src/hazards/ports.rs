@@ -14,7 +14,7 @@ use copepod_api::{
     resource::SERVICES,
 };
 use copepod_gateways::access_changes::ports::{
-    GuardedBackend, NamespacePorts, SiteBypass, concerns_ports, may_concern_ports,
+    GuardedBackend, NamespacePorts, SiteBypass, concerns_ports, may_concern_ports, was_open,
 };
 
 use super::WriteReview;
@@ -48,13 +48,16 @@ fn of_scopes(review: &WriteReview, namespace: &str, before: &[PublishedPort], af
     let restores = is_undo || matches!(purpose, Some(TxnPurpose::Rollback(_)));
     let has_scopes = review.before.level() >= Gate::PrivatePorts.level();
 
+    let stays_open =
+        |port: &PublishedPort| after.iter().any(|it| it.service == port.service && it.is_same(port) && it.is_open());
+
     // An undo specifies the change that published a port.
     let is_closed = |port: &&PublishedPort| {
-        !is_undo && port.reach() == PortReach::Private && port.is_open_in(before) && !port.is_open_in(after)
+        !is_undo && port.reach() == PortReach::Private && was_open(port, before, after) && !stays_open(port)
     };
     // A client of 0.5.0 declares no scopes, and neither do the manifests that it has converted.
     let is_opened = |port: &&PublishedPort| {
-        port.is_open() && !port.is_open_in(before) && (restores || has_scopes && port.is_unconfirmed())
+        port.is_open() && !was_open(port, before, after) && (restores || has_scopes && port.is_unconfirmed())
     };
     let closed = Vec::from_iter(after.iter().filter(is_closed).cloned());
     let opened = Vec::from_iter(after.iter().filter(is_opened).cloned());

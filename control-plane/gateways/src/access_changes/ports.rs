@@ -51,6 +51,19 @@ pub fn concerns_ports(key: &Key, object: &Value) -> bool {
     may_concern_ports(key) && !PublishedPort::of_template(pod_template(object), &[]).is_empty()
 }
 
+/// Returns whether a port of `after` was already open `before` a change.
+///
+/// Several services can have the same host port, on different nodes. So the port of another service counts only if the
+/// number has moved from there.
+pub fn was_open(port: &PublishedPort, before: &[PublishedPort], after: &[PublishedPort]) -> bool {
+    let continues = |old: &PublishedPort, new: &PublishedPort| old.service == new.service && old.is_same(new);
+    if before.iter().any(|old| continues(old, port)) {
+        return before.iter().any(|old| continues(old, port) && old.is_open());
+    }
+
+    before.iter().any(|old| old.is_same(port) && old.is_open() && !after.iter().any(|new| continues(old, new)))
+}
+
 pub fn may_concern_ports(key: &Key) -> bool {
     PORT_KINDS.contains(&key.resource)
 }
@@ -180,4 +193,37 @@ impl GuardedBackend {
 fn container_port(template: &Value, target: &Value) -> Option<i64> {
     let named = || container_ports(template).find(|port| at(port, "name") == target)?.get("containerPort")?.as_i64();
     target.as_i64().or_else(named)
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::compose::{SERVICE_LABEL, port_scopes::PORT_SCOPES_ANNOTATION};
+
+    use super::*;
+
+    /// Gives each service in a text such as `a=public b=private` the host port 9000.
+    fn host_ports(text: &str) -> Vec<PublishedPort> {
+        let of_service = |(name, scope): (&str, &str)| {
+            let annotations = json!({PORT_SCOPES_ANNOTATION: format!("{scope}: 9000/TCP")});
+            let service = json!({"metadata": {"name": name, "annotations": annotations}});
+            let containers = json!([{"ports": [{"containerPort": 80, "hostPort": 9000}]}]);
+            let template = json!({"metadata": {"labels": {SERVICE_LABEL: name}}, "spec": {"containers": containers}});
+            PublishedPort::of_template(&template, &[service])
+        };
+        text.split(' ').filter_map(|word| word.split_once('=')).flat_map(of_service).collect()
+    }
+
+    #[test]
+    fn the_port_of_another_service_counts_only_if_it_has_moved() {
+        for (before, after, expected) in [
+            ("a=public b=private", "b=public a=public", false),
+            ("a=public b=private", "b=public", false),
+            ("a=public", "b=public a=public", false),
+            ("a=public", "b=public", true),
+            ("a=public b=public", "b=private a=public", true),
+        ] {
+            let ports = host_ports(after);
+            assert_eq!(was_open(&ports[0], &host_ports(before), &ports), expected, "{before} to {after}");
+        }
+    }
 }
