@@ -11,11 +11,12 @@ mod nodes;
 mod ports;
 mod second_writer;
 mod sites;
+mod taken_ports;
 
 use std::collections::BTreeSet;
 
 use copepod_api::{
-    Key, Request, Timestamp,
+    Key, Request, StatusResult, Timestamp,
     hazards::{Hazard, HazardKind},
 };
 use copepod_store::View;
@@ -88,21 +89,24 @@ impl WriteReview<'_> {
 
 /// Carries out requests on a copy of the view, and returns their hazards.
 pub fn review(view: &View, requests: &[Request], now: Timestamp, may_read: &dyn Fn(&Key) -> bool) -> Vec<Hazard> {
-    review_changes(view, requests, &BTreeSet::new(), now, may_read)
+    let after = fork_with(view, requests, now, &mut dice(view)).view;
+    WriteReview { before: view, after: &after, requests, now, may_read }.hazards()
 }
 
-/// Does the same, without carrying out the requests for objects that a dry run has found to stay `unchanged`.
+/// Does the same, without carrying out the requests for objects that a dry run has found to stay `unchanged`. It
+/// fails for a write that cannot work, whichever hazards are accepted.
 pub fn review_changes(
     view: &View,
     requests: &[Request],
     unchanged: &BTreeSet<Key>,
     now: Timestamp,
     may_read: &dyn Fn(&Key) -> bool,
-) -> Vec<Hazard> {
+) -> StatusResult<Vec<Hazard>> {
     let changes: Vec<Request> = requests.iter().filter(|it| !unchanged.contains(&it.target.key())).cloned().collect();
     let after = fork_with(view, &changes, now, &mut dice(view)).view;
 
-    WriteReview { before: view, after: &after, requests, now, may_read }.hazards()
+    taken_ports::check(&after, requests, unchanged)?;
+    Ok(WriteReview { before: view, after: &after, requests, now, may_read }.hazards())
 }
 
 /// Returns a fork with the requests committed.

@@ -7,13 +7,14 @@ use copepod_api::{
     FromJson,
     compose::{
         pod_template,
-        published_ports::{PortReach, PublishedPort},
+        published_ports::{PortBinding, PortReach, PublishedPort, selects},
     },
     json::{at, find_number, find_text, has, list_at, set, text_at},
     pod::{
         obstacles::{self, VolumeFailureKind},
         status,
     },
+    port_claims::{PORTS_REQUESTED, balanced_ports},
     pulled_images, stops,
 };
 use k8s_openapi::api::core::v1::{Pod, Service};
@@ -129,6 +130,11 @@ async fn describe(
         // As in Docker, the ports belong to the service whose network the others have joined.
         let ports =
             if service.name() == workload.service() { published_ports(template, &services) } else { BTreeMap::new() };
+
+        for waiting in services.iter().filter(|it| selects(it, template) && condition(it, PORTS_REQUESTED).is_some()) {
+            let name = text_at(waiting, "metadata.name");
+            warnings.insert(format!("service/{name} is waiting for a port; see `copepod why service/{name} -n {namespace}`"));
+        }
 
         let state = match held {
             Some(why) => {
@@ -302,7 +308,7 @@ fn state<'a>(workload: &Value, pods: &[&'a Value]) -> &'a str {
 fn published_ports(template: &Value, services: &[Value]) -> BTreeMap<String, &'static str> {
     let mut ports = BTreeMap::new();
     for port in PublishedPort::of_template(template, services) {
-        let Some(number) = port.number() else { continue };
+        let Some(number) = port.number().filter(|_| is_served(&port, services)) else { continue };
         let mapping = format!("{number}->{}/{}", unquoted(&port.target), port.port.0.to_lowercase());
 
         // A host port can be at a loopback address and at another one.
@@ -311,6 +317,18 @@ fn published_ports(template: &Value, services: &[Value]) -> BTreeMap<String, &'s
         }
     }
     ports
+}
+
+/// Returns whether the cluster has given a port to its Service. Until then, the port may lead to another one.
+fn is_served(port: &PublishedPort, services: &[Value]) -> bool {
+    let own = services.iter().find(|service| text_at(service, "metadata.name") == port.declared_by);
+    let Some(service) = own.filter(|_| port.binding == PortBinding::Fixed) else { return true };
+    if !list_at(service, "spec.externalIPs").is_empty() {
+        return true;
+    }
+
+    let has_address = !list_at(service, "status.loadBalancer.ingress").is_empty();
+    has_address && Service::from_value(service).is_ok_and(|service| balanced_ports(&service).contains(&port.port))
 }
 
 #[cfg(test)]
@@ -345,6 +363,23 @@ mod tests {
         ]}});
         for (service, expected) in [("vpn", "Running"), ("web", "ErrImagePull"), ("setup", "Completed")] {
             assert_eq!(state(&json!({"spec": {"replicas": 1}}), &[&with_only(&pod, Some(service))]), expected);
+        }
+    }
+
+    #[test]
+    fn a_port_is_listed_only_once_its_service_has_it() {
+        let labels = json!({"app": "web"});
+        let held = json!({
+            "type": "copepod.io/PortsHeld", "status": "True", "reason": "NodeAddresses", "message": "81/TCP",
+            "lastTransitionTime": "2030-01-01T00:00:00Z",
+        });
+        let served = json!({"conditions": [held], "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+
+        for (status, expected) in [(json!({}), vec![]), (served, vec!["81->81/tcp"])] {
+            let spec = json!({"type": "LoadBalancer", "selector": labels, "ports": [{"port": 81}, {"port": 82}]});
+            let service = json!({"metadata": {"name": "web"}, "spec": spec, "status": status});
+            let ports = published_ports(&json!({"metadata": {"labels": labels}}), &[service]);
+            assert_eq!(Vec::from_iter(ports.into_keys()), expected);
         }
     }
 

@@ -110,8 +110,9 @@ async fn find(
         }
 
         let is_readable = |key: &Key| may_read(&authorizer, &requests[0].user, access_to(key, "get"));
-        [running, review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable)].concat()
+        let found = review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable);
+        found.map(|hazards| [running, hazards].concat())
     })
     .await
-    .map_err(Status::internal)
+    .map_err(Status::internal)?
 }

@@ -21,10 +21,10 @@ pub fn review(
     _: &BTreeSet<Key>,
     _: Timestamp,
     _: &dyn Fn(&Key) -> bool,
-) -> Vec<Hazard> {
+) -> copepod_api::StatusResult<Vec<Hazard>> {
     let deletions = requests.iter().filter(|it| matches!(it.action, RequestAction::Delete { .. }));
     let precious = deletions.filter(|it| &*it.target.name == "precious");
-    precious.map(|_| Hazard::new(HazardKind::DeletesData, "default/precious", "delete it")).collect()
+    Ok(precious.map(|_| Hazard::new(HazardKind::DeletesData, "default/precious", "delete it")).collect())
 }
 
 #[tokio::test]

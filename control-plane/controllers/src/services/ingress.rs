@@ -128,6 +128,12 @@ pub fn port_conflicts(view: &View, key: &Key) -> Vec<String> {
     conflicts.iter().map(|(node, conflict)| conflict.describe(node)).collect()
 }
 
+/// Reports a port that an Ingress cannot get at the addresses of nodes, without waiting for the controller.
+pub fn unavailable_port(view: &View, key: &Key) -> Option<String> {
+    served(view, key).filter(|ingress| ingress_service::of_ingress(view, ingress.object()).is_none())?;
+    taken_ports(view)
+}
+
 fn served(view: &View, key: &Key) -> Option<TypedObject<Ingress>> {
     let ingress = view.get::<Ingress>(key.namespace(), key.name())?;
     (!ingress.meta().is_terminating() && is_served(view, &ingress)).then_some(ingress)

@@ -28,7 +28,7 @@ use copepod_api::{
         discovery::v1::EndpointSlice,
     },
     node::ports::PORTS_ANNOTATION,
-    port_claims::{ClaimScope, NodeOffer, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet},
+    port_claims::{ClaimScope, NodeOffer, PORTS_HELD, PORTS_REQUESTED, PortClaim, PortSet, format_ports},
     resource,
 };
 use copepod_store::{View, WatchEvent};
@@ -249,6 +249,18 @@ fn recorded_on_nodes(view: &View, service: &Service) -> Option<ClaimScope> {
     let scope = PortClaim::of(service, PORTS_HELD).map(|held| held.scope).filter(|scope| *scope != ClaimScope::Pool)?;
     let is_listed = |address: IpAddr| ingress(service).iter().any(|it| it.ip == Some(address.to_string()));
     node_addresses::machines(view).iter().any(|(address, _)| is_listed(*address)).then_some(scope)
+}
+
+/// Describes all ports that a Service cannot get at the addresses of nodes, without waiting for the controller.
+pub fn unavailable_ports(view: &View, key: &Key) -> Vec<String> {
+    let Some(service) = view.get::<Service>(key.namespace(), key.name()) else { return Vec::new() };
+    let is_foreign = has_addresses(&service) && is_anothers(service.object());
+    if !is_balancer(&service) || is_foreign || pooled::is_pooled(view, &service) || node_addresses::is_all_in_cloud(view) {
+        return Vec::new();
+    }
+
+    let obstacles = PortRequest::of(view, &service, claims::scope_on_nodes(&service)).obstacles();
+    obstacles.iter().map(|it| format!("port {} {}", format_ports(&it.ports), it.reason)).collect()
 }
 
 /// A balanced service that holds a port of Ingresses.

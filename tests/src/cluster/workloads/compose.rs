@@ -63,6 +63,13 @@ fn a_compose_project_starts_in_order_and_keeps_its_data() {
     assert!(cluster.ok(&["ps", "web"]).contains("8088->8080/tcp (private)"));
     assert!(cluster.ok(&["why", "deployment/web"]).contains("0.0.0.0:8088:8080"));
 
+    cluster.ok(&["create", "namespace", "staging"]);
+    for verb in ["plan", "apply"] {
+        let refusal = cluster.fails(&[verb, "-f", project, "-n", "staging"]);
+        assert!(refusal.contains("port 8088/TCP of the nodes is in use by a Service of another"), "{refusal}");
+    }
+    assert!(cluster.items(&["services", "-n", "staging"]).is_empty());
+
     write("site/page", "second");
     cluster.ok(&["apply", "-f", project, "--no-wait"]);
     cluster.until("the new page is served", || serves("/page", "second"));

@@ -107,18 +107,28 @@ impl<'a> PortRequest<'a> {
 
     /// Why the ports are not free.
     pub fn conflict(&self) -> Option<String> {
-        if let Some((protocol, port)) = machine_ports(self.view).intersection(&service_ports(self.service)).next() {
-            return Some(format!("port {port}/{protocol} is reserved for the nodes and servers themselves; {ADVICE}"));
+        self.obstacles().first()?.with_advice()
+    }
+
+    /// Returns all ports that are not free, grouped by who has them.
+    pub fn obstacles(&self) -> Vec<PortObstacle> {
+        let mut found = Vec::new();
+        let reserved = &machine_ports(self.view) & &service_ports(self.service);
+        if !reserved.is_empty() {
+            let reason = "is reserved for the nodes and servers themselves".to_owned();
+            found.push(PortObstacle { ports: reserved, reason });
         }
-        let of_ingresses =
-            INGRESS_PORTS.iter().find(|port| self.scope == ClaimScope::Nodes && self.missing.contains(port));
-        if let Some((protocol, port)) = of_ingresses
+
+        let of_ingresses = &PortSet::from(INGRESS_PORTS) & &self.missing;
+        if self.scope == ClaimScope::Nodes
+            && !of_ingresses.is_empty()
             && self.view.list::<Ingress>(None).any(|ingress| is_served(self.view, &ingress))
         {
-            return Some(format!("port {port}/{protocol} of the nodes is in use by Ingresses; {ADVICE}"));
+            found.push(PortObstacle { ports: of_ingresses, reason: "of the nodes is in use by Ingresses".to_owned() });
         }
+
         let machines = LazyCell::new(|| node_addresses::machines(self.view));
-        self.first_rival("is in use by", |other| {
+        let of_rivals = self.rival_ports("is in use by", |other| {
             let mut taken = node_ports(other);
             taken.extend(
                 held(other).filter(|theirs| contend(self.scope, theirs.scope)).into_iter().flat_map(|it| it.ports),
@@ -129,7 +139,9 @@ impl<'a> PortRequest<'a> {
                 taken.extend(service_ports(other).into_iter().filter(|port| !yields(port)));
             }
             taken
-        })
+        });
+        found.extend(of_rivals);
+        found
     }
 
     /// Who has asked earlier for a port that is free.
@@ -138,7 +150,7 @@ impl<'a> PortRequest<'a> {
             (requested(service, scope, now).since, service.object().revision)
         };
         let own = place(self.service, self.scope);
-        self.first_rival("was requested first by", |other| {
+        let mut ahead = self.rival_ports("was requested first by", |other| {
             let scope = scope_on_nodes(other);
             let is_ahead = is_balancer(other)
                 && contend(self.scope, scope)
@@ -148,15 +160,34 @@ impl<'a> PortRequest<'a> {
                 // One that cannot have its ports holds nobody up.
                 && PortRequest::of(self.view, other, scope).conflict().is_none();
             if is_ahead { service_ports(other) } else { PortSet::new() }
-        })
+        });
+        ahead.next()?.with_advice()
     }
 
-    fn first_rival(&self, verb: &str, ports: impl Fn(&TypedObject<Service>) -> PortSet) -> Option<String> {
-        self.rivals.iter().filter(|_| !self.missing.is_empty()).find_map(|other| {
-            let (protocol, port) = *ports(other).intersection(&self.missing).next()?;
+    fn rival_ports(
+        &self,
+        verb: &str,
+        ports_of: impl Fn(&TypedObject<Service>) -> PortSet,
+    ) -> impl Iterator<Item = PortObstacle> {
+        self.rivals.iter().filter(move |_| !self.missing.is_empty()).filter_map(move |other| {
+            let ports = &ports_of(other) & &self.missing;
             let rival = other.key().name.as_seen_from(self.service.key().namespace(), "Service");
-            Some(format!("port {port}/{protocol} of the nodes {verb} {rival}; {ADVICE}"))
+            (!ports.is_empty()).then(|| PortObstacle { ports, reason: format!("of the nodes {verb} {rival}") })
         })
+    }
+}
+
+/// Ports that a Service cannot have.
+pub struct PortObstacle {
+    pub ports: PortSet,
+    /// Completes a sentence that begins with a port.
+    pub reason: String,
+}
+
+impl PortObstacle {
+    fn with_advice(&self) -> Option<String> {
+        let (protocol, port) = self.ports.first()?;
+        Some(format!("port {port}/{protocol} {}; {ADVICE}", self.reason))
     }
 }
 
