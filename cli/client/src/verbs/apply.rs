@@ -212,7 +212,7 @@ async fn send_and_wait(
         release.announce(waits).await;
     }
     if !waits {
-        ports::announce(&manifests);
+        ports::announce(client, &manifests).await;
     }
     if apply.dry_run {
         return Ok(());

@@ -129,7 +129,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     set_field(&mut forecast, ["hazards"], json!(client.consent().unaccepted()));
     print(&plan, &cluster, forecast, &kinds, files.would_change())?;
     if plan.output.is_none() {
-        super::apply::ports::announce(manifests);
+        super::apply::ports::announce(client, manifests).await;
     }
     Ok(())
 }

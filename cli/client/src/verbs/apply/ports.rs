@@ -8,7 +8,8 @@ use copepod_api::{
         port_scopes::is_public,
         published_ports::{PortBinding, PortReach, PublishedPort, PublishedRange},
     },
-    json::{list_at, text_at},
+    json::{at, list_at, text_at},
+    node::cloud_provider::PROVIDED_NODE_IP,
 };
 use copepod_project::manifest::ObjectManifest;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -23,6 +24,8 @@ use crate::{
     output::plain,
 };
 
+const ANYBODY: &str = "anybody can connect, whatever the machine's firewall says";
+
 /// Where a port is served. It is empty before the rollout, and for a user who may not read pods.
 #[derive(Default)]
 struct PortPlace {
@@ -31,11 +34,15 @@ struct PortPlace {
     node: Option<String>,
 }
 
+/// A range of ports, and where it is served.
+type PlacedPorts<'a> = (PublishedRange<'a>, PortPlace);
+
 /// Prints who will be able to reach each port, for a command that does not wait for addresses.
-pub fn announce(manifests: &[ObjectManifest]) {
+pub async fn announce(client: &Client, manifests: &[ObjectManifest]) {
     for (services, workloads) in by_namespace(manifests).values() {
         let ports = PublishedPort::of_compose(services, workloads);
-        PublishedRange::all(&ports).for_each(|range| print(range, &PortPlace::default()));
+        let placed = Vec::from_iter(PublishedRange::all(&ports).map(|range| (range, PortPlace::default())));
+        print(client, &placed).await;
     }
 }
 
@@ -51,19 +58,21 @@ pub async fn print_all(client: &Client, manifests: &[ObjectManifest], printed: &
         }
 
         let ports = PublishedPort::of_compose(&services, &workloads);
+        let mut placed = Vec::new();
         for range in PublishedRange::all(&ports) {
             let port = range.first;
             let place = locate(client, namespace, port, &services).await.unwrap_or_else(|error| {
                 eprintln!("warning: cannot find the address of {}: {}", port.service, error.message);
                 PortPlace::default()
             });
-            print(range, &place);
 
             let is_tried = port.reach() == PortReach::Public && port.port.0 == "TCP";
             if let Some((address, number)) = place.addresses.first().zip(port.number()).filter(|_| is_tried) {
                 printed.add_port((*address, number).into());
             }
+            placed.push((range, place));
         }
+        print(client, &placed).await;
     }
 }
 
@@ -122,55 +131,98 @@ async fn locate(client: &Client, namespace: &str, port: &PublishedPort, services
     Ok(PortPlace { addresses, node: Some(name.to_owned()) })
 }
 
-fn print(range: PublishedRange, place: &PortPlace) {
-    lines(range, place).iter().for_each(|line| println!("{}", plain(line)));
+async fn print(client: &Client, placed: &[PlacedPorts<'_>]) {
+    let is_in_cloud = placed.iter().any(|(range, _)| is_private_and_fixed(range.first)) && is_in_cloud(client).await;
+    for line in lines(placed, is_in_cloud).into_iter().chain(hint(placed)) {
+        println!("{}", plain(&line));
+    }
 }
 
-fn lines(range: PublishedRange, place: &PortPlace) -> Vec<String> {
-    let port = range.first;
-    let service = &port.service;
-    let at = |address: &IpAddr| Some(format!("{service} is at {}", socket(range, address)?));
-    let without_address = || format!("{service} publishes {}", range.describe());
-    let location = place.addresses.first().and_then(at).unwrap_or_else(without_address);
+fn is_private_and_fixed(port: &PublishedPort) -> bool {
+    port.reach() == PortReach::Private && port.binding == PortBinding::Fixed
+}
+
+/// Returns whether only a cloud's load balancer serves fixed ports. Not every user may read nodes.
+async fn is_in_cloud(client: &Client) -> bool {
+    let nodes = client.api::<Node>(None).all().await.unwrap_or_default();
+    !nodes.is_empty() && nodes.iter().all(|node| at(node, "metadata.annotations").get(PROVIDED_NODE_IP).is_some())
+}
+
+/// Returns one line for all ports of a service that have the same clients.
+fn lines(placed: &[PlacedPorts], is_in_cloud: bool) -> Vec<String> {
+    let mut groups: BTreeMap<(&str, String, Option<IpAddr>), Vec<PublishedRange>> = BTreeMap::new();
+    for (range, place) in placed {
+        let (address, clients) = describe(range.first, place, is_in_cloud);
+        let address = address.filter(|_| range.first.number().is_some());
+        groups.entry((range.first.service.as_str(), clients, address)).or_default().push(*range);
+    }
+
+    let mut lines = Vec::new();
+    for ((service, clients, address), ranges) in groups {
+        let location = match address {
+            Some(address) => {
+                let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
+                format!("is at {host}:{}", Vec::from_iter(ranges.into_iter().filter_map(numbers)).join(", :"))
+            }
+            None => format!("publishes {}", Vec::from_iter(ranges.into_iter().map(PublishedRange::describe)).join(", ")),
+        };
+        lines.push(format!("{service} {location}{clients}"));
+    }
+    lines
+}
+
+/// Returns an address at which a port answers, and the end of its line, which says who can connect.
+fn describe(port: &PublishedPort, place: &PortPlace, is_in_cloud: bool) -> (Option<IpAddr>, String) {
+    let first = place.addresses.first().copied();
+    let node = place.node.as_ref().map_or("its node".to_owned(), |node| format!("node {node}"));
 
     match port.reach() {
-        PortReach::Local => {
-            let node = place.node.as_ref().map_or("its node".to_owned(), |node| format!("node {node}"));
-            vec![format!("{location} on {node}, for that machine only")]
-        }
-        PortReach::Restricted => vec![format!("{location}, for the source ranges of its Service only")],
-        PortReach::Public => {
-            vec![format!("{location}, public: anybody can connect, whatever the machine's firewall says")]
+        PortReach::Local => (first, format!(" on {node}, for that machine only")),
+        PortReach::Restricted => (first, ", for the source ranges of its Service only".to_owned()),
+        PortReach::Public => (first, format!(", public: {ANYBODY}")),
+        PortReach::Private if is_in_cloud && is_private_and_fixed(port) => {
+            let why = "with cloudProvider: external, it answers at no address unless it has `mode: host`";
+            (None, format!(", for private networks only; {why}"))
         }
         PortReach::Private => {
-            let private = place.addresses.iter().find(|address| address.is_ipv4() && !is_public(address));
-            let location = private.and_then(at).unwrap_or_else(without_address);
+            let private = place.addresses.iter().copied().find(|address| address.is_ipv4() && !is_public(address));
+            let nodes = match port.binding {
+                PortBinding::Host(Some(address)) => return (Some(address), ", for private networks only".to_owned()),
+                PortBinding::Host(None) => node,
+                PortBinding::Fixed | PortBinding::NodePort => "all nodes".to_owned(),
+            };
             let public = place.addresses.iter().find(|address| is_public(address));
-            let closed = public.and_then(|address| socket(range, address));
-            let closed = closed.map(|socket| format!(": {socket} does not answer the Internet")).unwrap_or_default();
-            let mut lines = vec![format!("{location}, for private networks only{closed}")];
-
-            // A rented machine may have no other address.
-            if private.is_none() && public.is_some() && port.port.0 == "TCP" {
-                let target = &port.target;
-                lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target}`"));
-            }
-            lines.push(format!("  to open it to the Internet, {}", range.publishing_edit()));
-            lines
+            let closed = public.map(|address| format!(", not {address}")).unwrap_or_default();
+            (private, format!(", for private networks only (the private and VPN addresses of {nodes}{closed})"))
         }
     }
 }
 
-/// Returns an address with its ports, as in `10.0.0.5:6000-6010 (UDP)`.
-fn socket(range: PublishedRange, address: &IpAddr) -> Option<String> {
+/// Returns the lines of the one hint for all private ports. The first of them serves as the example.
+fn hint(placed: &[PlacedPorts]) -> Vec<String> {
+    let private = Vec::from_iter(placed.iter().map(|(range, _)| *range).filter(|it| it.first.reach() == PortReach::Private));
+    let Some(example) = private.first() else { return Vec::new() };
+    let mut lines = vec!["hint: a private port does not answer the Internet".to_owned()];
+
+    if let Some(PublishedPort { service, target, .. }) = private.iter().map(|it| it.first).find(|it| it.port.0 == "TCP") {
+        lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target}`"));
+        lines.push("  to publish a website, add `x-copepod: {host: NAME}` to its service".to_owned());
+    }
+
+    let subject = if private.len() == 1 { "it" } else { "a port, for example" };
+    lines.push(format!("  to open {subject}, {}; then {ANYBODY}", example.publishing_edit()));
+    lines
+}
+
+/// Returns the numbers to which clients connect, as in `6000-6010 (UDP)`.
+fn numbers(range: PublishedRange) -> Option<String> {
     let numbers = match range.first.binding {
         PortBinding::NodePort if range.first == range.last => range.first.number()?.to_string(),
         PortBinding::NodePort => format!("{} and the other node ports that `copepod ps` lists", range.first.number()?),
         _ => range.numbers(),
     };
-    let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
     let protocol = range.first.port.0;
-    Some(if protocol == "TCP" { format!("{host}:{numbers}") } else { format!("{host}:{numbers} ({protocol})") })
+    Some(if protocol == "TCP" { numbers } else { format!("{numbers} ({protocol})") })
 }
 
 #[cfg(test)]
@@ -180,26 +232,49 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_private_port_is_never_shown_at_a_public_address() {
+    /// Returns the lines and the hint for the fixed ports 53/udp, 8080/tcp and 80/tcp.
+    fn output(scopes: &str, addresses: &str, is_in_cloud: bool) -> (Vec<String>, Vec<String>) {
+        let entries = json!([{"port": 53, "protocol": "UDP"}, {"port": 8080, "targetPort": 81}, {"port": 80}]);
         let ports = PublishedPort::of_service(&json!({
-            "metadata": {"annotations": {PORT_SCOPES_ANNOTATION: "private: 8080/TCP"}},
-            "spec": {"type": "LoadBalancer", "selector": {SERVICE_LABEL: "web"}, "ports": [{"port": 8080, "targetPort": 80}]},
+            "metadata": {"annotations": {PORT_SCOPES_ANNOTATION: scopes}},
+            "spec": {"type": "LoadBalancer", "selector": {SERVICE_LABEL: "web"}, "ports": entries},
         }));
-        let range = PublishedRange::all(&ports).next().unwrap();
-        let closed = ": 203.0.113.1:8080 does not answer the Internet";
+        let addresses: Vec<IpAddr> = addresses.split_whitespace().map(|address| address.parse().unwrap()).collect();
 
-        for (addresses, location, remark) in [
-            ("", "web publishes port 8080/tcp", ""),
-            ("10.0.0.5", "web is at 10.0.0.5:8080", ""),
-            ("203.0.113.1", "web publishes port 8080/tcp", closed),
-            ("203.0.113.1 10.0.0.5", "web is at 10.0.0.5:8080", closed),
+        let place = || PortPlace { addresses: addresses.clone(), node: None };
+        let placed = Vec::from_iter(PublishedRange::all(&ports).map(|range| (range, place())));
+        (lines(&placed, is_in_cloud), hint(&placed))
+    }
+
+    #[test]
+    fn the_private_ports_of_a_service_have_one_line_that_says_where_they_answer() {
+        let unplaced = "publishes port 53/udp, port 8080/tcp";
+        for (addresses, location, closed) in [
+            ("", unplaced, ""),
+            ("10.0.0.5", "is at 10.0.0.5:53 (UDP), :8080", ""),
+            ("203.0.113.1", unplaced, ", not 203.0.113.1"),
+            ("203.0.113.1 10.0.0.5", "is at 10.0.0.5:53 (UDP), :8080", ", not 203.0.113.1"),
         ] {
-            let addresses = addresses.split_whitespace().map(|address| address.parse().unwrap()).collect();
-            let lines = lines(range, &PortPlace { addresses, node: None });
+            let (lines, _) = output("private: 8080/TCP, 53/UDP", addresses, false);
+            let clients = format!("for private networks only (the private and VPN addresses of all nodes{closed})");
 
-            assert_eq!(lines[0], format!("{location}, for private networks only{remark}"));
-            assert_eq!(lines.last().unwrap(), "  to open it to the Internet, write \"0.0.0.0:8080:80\" in `ports`");
+            assert_eq!(lines[0], format!("web {location}, {clients}"));
+            assert!(lines.len() == 2 && lines[1].ends_with(ANYBODY), "{lines:?}");
         }
+    }
+
+    #[test]
+    fn a_private_port_is_not_shown_at_a_clouds_load_balancer() {
+        let (lines, _) = output("private: 8080/TCP", "10.0.0.5", true);
+        assert!(lines[0].starts_with("web publishes port 8080/tcp") && lines[0].contains("answers at no address"));
+    }
+
+    #[test]
+    fn the_hint_has_each_way_in_and_says_what_opening_a_port_means() {
+        let hint = output("private: 8080/TCP", "", false).1.join("\n");
+        for part in ["port-forward web :81", "x-copepod: {host: NAME}", "\"0.0.0.0:8080:81\" in `ports`; then anybody"] {
+            assert!(hint.contains(part), "{hint}");
+        }
+        assert!(output("public: 8080/TCP", "", false).1.is_empty());
     }
 }
