@@ -112,10 +112,22 @@ fn named(what: &str, names: &[&str]) -> String {
 
 /// All violations of a level by a pod, in one sentence.
 pub fn violations(level: &str, pod: &Value) -> Option<String> {
+    let all = find_violations(level, pod);
+    let sentences: Vec<String> =
+        all.into_iter().map(|violation| format!("{} ({})", violation.what, violation.details.join("; "))).collect();
+    (!sentences.is_empty()).then(|| sentences.join(", "))
+}
+
+/// Returns the fix for each violation, except for host paths and host ports.
+fn violation_fixes(level: &str, pod: &Value, is_compose: bool) -> Vec<&'static str> {
+    find_violations(level, pod).iter().filter_map(|violation| fixes::of(violation.what, is_compose)).collect()
+}
+
+fn find_violations(level: &str, pod: &Value) -> Vec<Violation> {
     let checks: &[&[Check]] = match level {
         "baseline" => &[baseline::CHECKS],
         "restricted" => &[baseline::CHECKS, restricted::CHECKS],
-        _ => return None,
+        _ => return Vec::new(),
     };
     let pod = Pod::of(pod);
     let found = checks.iter().flat_map(|checks| checks.iter()).filter_map(|check| check(&pod));
@@ -131,9 +143,7 @@ pub fn violations(level: &str, pod: &Value) -> Option<String> {
             }
         }
     }
-    let sentences: Vec<String> =
-        all.into_iter().map(|violation| format!("{} ({})", violation.what, violation.details.join("; "))).collect();
-    (!sentences.is_empty()).then(|| sentences.join(", "))
+    all
 }
 
 /// The level and version that a namespace's labels set for `enforce`, `warn` or `audit`.
@@ -204,7 +214,7 @@ fn validate_compose_service(
          privileged",
         Policy::of(namespace.value(), "enforce").name()
     );
-    message.extend(fixes(template).iter().map(|fix| format!("\n  {fix}")));
+    message.extend(fixes(level, template).iter().map(|fix| format!("\n  {fix}")));
     Err(write.forbidden(workload, message).caused_by(RefusalCause::PodSecurity))
 }
 

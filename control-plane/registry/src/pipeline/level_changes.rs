@@ -124,7 +124,7 @@ fn describe(pod: &Value, level: &str) -> Option<String> {
         return None;
     }
 
-    let lines: Vec<String> = problems.into_iter().chain(pod_security::fixes(pod)).collect();
+    let lines: Vec<String> = problems.into_iter().chain(pod_security::fixes(level, pod)).collect();
     Some(lines.join("\n    "))
 }
 

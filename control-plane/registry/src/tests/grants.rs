@@ -121,6 +121,8 @@ fn a_grant_lists_the_templates_and_pods_that_violate_the_level() {
     let mut db = deployment("db");
     let template = json!({"metadata": {"labels": {"app": "db", "compose.copepod.io/service": "db"}}});
     set_field(&mut db, ["spec", "template"], with_host_access(template));
+    let sysctls = json!([{"name": "kernel.msgmax", "value": "1"}]);
+    set_field(&mut db, ["spec", "template", "spec", "securityContext", "sysctls"], sysctls);
     world.create("deployments", db).unwrap();
     for name in ["bare", "ended"] {
         world.create("pods", with_host_access(pod(name))).unwrap();
@@ -132,6 +134,7 @@ fn a_grant_lists_the_templates_and_pods_that_violate_the_level() {
     for part in ["deployment/db: ", "remove the address from 127.0.0.1:5432", "set the variable TZ", "pod/bare: "] {
         assert!(message.contains(part), "{message}");
     }
+    assert!(message.contains("remove those entries from `sysctls`"), "{message}");
     assert!(!message.contains("pod/ended"), "{message}");
     assert_eq!((world.get("rolebindings/edit"), label(&world, LEVEL)), (None, None));
 
