@@ -19,6 +19,8 @@ use copepod_store::View;
 use super::{
     StatusQuestion,
     entrances::Entrance,
+    grants::UNCONFINED_ROLE,
+    open_ports::PORT_STILL_PUBLIC,
     planned,
     workloads::{self, Workload},
 };
@@ -56,6 +58,9 @@ const CHAIN: [AlertRule; 21] = [
 /// The alerts that have one cause for all objects with the same message.
 const SHARED: [AlertRule; 2] = [AlertRule::VOLUME_NOT_BACKED_UP, AlertRule::QUORUM_LOST];
 
+/// The problems that let strangers in. They send no alert, so they are listed before the warnings that are no failure.
+const EXPOSURES: [AlertRule; 2] = [UNCONFINED_ROLE, PORT_STILL_PUBLIC];
+
 /// The alerts about pods that do not serve. They are an outage if their workload has no other pod that does.
 const NOT_SERVING: [AlertRule; 4] =
     [AlertRule::CRASH_LOOP, AlertRule::PODS_NOT_CREATED, AlertRule::POD_PENDING, AlertRule::POD_NOT_READY];
@@ -80,7 +85,10 @@ pub(super) fn problems(
     escalate_outages(question, workloads, &mut alerts);
 
     let mut groups = group(alerts, &dependencies);
-    groups.sort_by_cached_key(|group| (group.is_silenced(&silences), !group.is_critical(&silences)));
+    groups.sort_by_cached_key(|group| {
+        let is_urgent = rank(&group.cause).is_some() || EXPOSURES.into_iter().any(|rule| group.cause.is(rule));
+        (group.is_silenced(&silences), !group.is_critical(&silences), !is_urgent)
+    });
     for group in groups.iter_mut().take(DIAGNOSES_MAX) {
         group.cause.diagnose(view, question.may_read, question.now);
     }

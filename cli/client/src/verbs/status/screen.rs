@@ -1,5 +1,7 @@
 //! Lays out an overview so that it fits on one screen. Problems get their room first, and applications get the rest.
 
+use std::collections::BTreeSet;
+
 use copepod_api::{Timestamp, time::format_age};
 use copepod_problems::{
     AlertSeverity, ApplicationHealth, ApplicationOverview, FindingSubject, ScheduleOverview, StatusOverview,
@@ -98,8 +100,7 @@ fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> V
     }
 
     let mut lines = introduction(overview, screen);
-    // The last row says where the rest is.
-    let room = room.saturating_sub(1);
+    let room = room.saturating_sub(screen.height(&remainder(others, screen)));
     let free = room.saturating_sub(screen.height(&lines));
     let in_full = details(worst, screen, usize::MAX);
     lines.extend(if screen.height(&in_full) <= free { in_full } else { details(worst, screen, 1) });
@@ -123,11 +124,19 @@ fn fitted_attention(overview: &StatusOverview, screen: Screen, room: usize) -> V
         }
         n_listed += 1;
     }
-    lines.push(match others.len() - n_listed {
-        0 => "`copepod why` has the details".to_owned(),
-        n_omitted => format!("and {n_omitted} more; `copepod why` lists all"),
-    });
+    lines.extend(remainder(&others[n_listed..], screen));
     lines
+}
+
+/// Says where the rest is. It lists each kind of omitted problem, so that many of one kind cannot hide another.
+fn remainder(omitted: &[StatusProblem], screen: Screen) -> Vec<String> {
+    if omitted.is_empty() {
+        return vec!["`copepod why` has the details".to_owned()];
+    }
+
+    let names: BTreeSet<String> = omitted.iter().map(|problem| problem.name.to_string()).collect();
+    let names = Vec::from_iter(names).join(", ");
+    screen.wrap(&format!("and {} more ({names}); `copepod why` lists all", omitted.len()), PROBLEM_INDENT)
 }
 
 fn introduction(overview: &StatusOverview, screen: Screen) -> Vec<String> {
@@ -295,6 +304,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn many_problems_of_one_kind_hide_no_other_kind() {
+        let mut overview = overview(10, 30);
+        overview.problems[28].name = "UnconfinedRole".into();
+        overview.problems[29].name = "PortStillPublic".into();
+
+        let shown = render("prod", &overview, Screen::of(Some((80, 24))), false, Timestamp::UNIX_EPOCH).join("\n");
+        assert!(shown.contains("UnconfinedRole") && shown.contains("PortStillPublic"), "{shown}");
     }
 
     #[test]
