@@ -18,7 +18,7 @@ use copepod_api::{
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Map, Value, json};
 
-use super::grants::{AccessGrant, PodSecurityArgs, step};
+use super::grants::{RoleGrant, PodSecurityArgs, step};
 use crate::{
     cluster::targets::label,
     connection::{Client, rest_mapper::RestMapper},
@@ -213,7 +213,7 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
             let objects = vec![step(RBAC, "rolebindings", scope, &name, TxnAction::Create(object.clone()))];
             let dry_run = dry_run == DryRun::Server;
             let grant =
-                AccessGrant { command: "create rolebinding", namespace: Some(scope), objects, security, dry_run };
+                RoleGrant { command: "create rolebinding", namespace: Some(scope), objects, security, dry_run };
             grant.send(client).await?;
 
             if create.output.is_some() && !dry_run {

@@ -32,7 +32,7 @@ impl PodSecurityArgs {
 }
 
 /// The objects that a command writes to grant access.
-pub struct AccessGrant<'a> {
+pub struct RoleGrant<'a> {
     /// The name of the command, for the history.
     pub command: &'a str,
     pub namespace: Option<&'a str>,
@@ -41,7 +41,7 @@ pub struct AccessGrant<'a> {
     pub dry_run: bool,
 }
 
-impl AccessGrant<'_> {
+impl RoleGrant<'_> {
     /// Writes the objects and the level in one transaction.
     pub async fn send(mut self, client: &Client) -> CliResult {
         match (self.security.pod_security, self.namespace) {

@@ -24,7 +24,7 @@ use std::{
 
 use product::{PlantedBug, Product};
 use rules::Model;
-use steps::{Deployer, Fault, TeamStep};
+use steps::{TeamMember, Fault, TeamStep};
 
 const SEQUENCES: u64 = 500;
 
@@ -179,7 +179,7 @@ fn the_model_finds_files_that_are_mistaken_for_tracked_or_untracked() {
         PlantedBug::Tracks("untracked.env"),
         |step| matches!(step, TeamStep::Apply { checkout, .. } if checkout.untracked.is_none()),
     );
-    assert_found(PlantedBug::Tracks(".env"), |step| matches!(step, TeamStep::Apply { by: Deployer::Bob, .. }));
+    assert_found(PlantedBug::Tracks(".env"), |step| matches!(step, TeamStep::Apply { by: TeamMember::Bob, .. }));
 }
 
 #[test]

@@ -25,7 +25,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     output::{list, printable, text, time},
-    verbs::grants::{AccessGrant, PodSecurityArgs, step},
+    verbs::grants::{RoleGrant, PodSecurityArgs, step},
     width::print_table,
 };
 
@@ -128,7 +128,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
 
             let patch = json!({"spec": {"credentials": credential.patch(&stored)}});
             let objects = vec![step("copepod.io", "users", "", &name, TxnAction::MergePatch(patch))];
-            AccessGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
+            RoleGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
             credential.hand_out(client).await
         }
         UserCommand::Invite { security, .. } => {
@@ -138,7 +138,7 @@ pub async fn run(client: &Client, command: UserCommand, namespace: Option<&str>)
                 );
             }
             let objects = Vec::new();
-            AccessGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
+            RoleGrant { command: "user invite", namespace, objects, security, dry_run: false }.send(client).await?;
             print_invitation(client, None)
         }
         UserCommand::List => list_users(client).await,
@@ -293,7 +293,7 @@ async fn add(client: &Client, user: AddUser, namespace: Option<&str>) -> CliResu
 
     // Without the permission to list bindings, the command must fail before it changes anything.
     bindings(client).await?;
-    AccessGrant { command: "user add", namespace, objects, security, dry_run: false }.send(client).await?;
+    RoleGrant { command: "user add", namespace, objects, security, dry_run: false }.send(client).await?;
     let roles = roles_of(&bindings(client).await?, &name, &json!(groups));
     eprintln!("user {name} {}; roles: {roles}", if stored.is_some() { "updated" } else { "created" });
     if let Some(end) = until {

@@ -3,7 +3,7 @@
 use super::{
     dice::SeededDice,
     rules::Model,
-    steps::{Deployer, Edit, Fault, TeamCheckout, TeamStep, WEB, WORKER},
+    steps::{TeamMember, Edit, Fault, TeamCheckout, TeamStep, WEB, WORKER},
 };
 
 /// A rollback goes back at most this many steps, so that its release is still kept.
@@ -12,7 +12,7 @@ const ROLLBACK_STEPS_MAX: usize = 8;
 /// Sequences with an odd seed build the image of `web`, and the others pull it.
 pub(super) fn first_apply(seed: u64) -> TeamStep {
     let checkout = TeamCheckout { log: "info", tracked: Some("a"), ..TeamCheckout::default() };
-    TeamStep::Apply { by: Deployer::Ada, checkout, pull: false, build: (seed % 2 == 1).then_some(0), fault: None }
+    TeamStep::Apply { by: TeamMember::Ada, checkout, pull: false, build: (seed % 2 == 1).then_some(0), fault: None }
 }
 
 /// Returns the first apply, followed by random steps.
@@ -83,7 +83,7 @@ impl StepGenerator {
 
     fn draw_apply(&mut self) -> Option<TeamStep> {
         let dice = &mut self.dice;
-        let by = dice.pick(&[Deployer::Ada, Deployer::Bob, Deployer::Ci]);
+        let by = dice.pick(&[TeamMember::Ada, TeamMember::Bob, TeamMember::Ci]);
         let checkout = TeamCheckout {
             tag: dice.pick(&[None, None, Some("1"), Some("1"), Some("1"), Some("2")]),
             log: dice.pick(&["info", "info", "debug"]),

@@ -37,7 +37,7 @@ use super::{
     pushes,
     rules::Process,
     server,
-    steps::{Deployer, Edit, Fault, OVERRIDE, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
+    steps::{TeamMember, Edit, Fault, OVERRIDE, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
 };
 use crate::control_loops::{
     Cluster,
@@ -214,7 +214,7 @@ impl Product {
     }
 
     /// Returns what `apply -f .` reads on a deployer's machine.
-    fn read_folder(&self, deployer: Deployer, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectCheckout {
+    fn read_folder(&self, deployer: TeamMember, checkout: TeamCheckout, fault: Option<Fault>) -> ProjectCheckout {
         let mut command = ProjectRecording {
             name: "shop".into(),
             directory: format!("/{deployer:?}"),
@@ -335,16 +335,16 @@ fn compose_file(log: &str, is_built: bool, fault: Option<Fault>) -> Value {
     json!({"services": services})
 }
 
-fn env_files(deployer: Deployer, checkout: TeamCheckout) -> BTreeMap<String, String> {
+fn env_files(deployer: TeamMember, checkout: TeamCheckout) -> BTreeMap<String, String> {
     let line = |name: &str, value: Option<&str>| value.map(|value| format!("{name}={value}\n"));
     let dot_env = match deployer {
-        Deployer::Ada => Some(PRODUCTION.map(|(name, value)| format!("{name}={value}\n")).concat()),
-        Deployer::Bob => Some("QUEUE=test\nWORKERS=3\nDEBUG=1\nNEW=local\nMODE=local\nREGION=local\n".to_owned()),
-        Deployer::Ci => None,
+        TeamMember::Ada => Some(PRODUCTION.map(|(name, value)| format!("{name}={value}\n")).concat()),
+        TeamMember::Bob => Some("QUEUE=test\nWORKERS=3\nDEBUG=1\nNEW=local\nMODE=local\nREGION=local\n".to_owned()),
+        TeamMember::Ci => None,
     };
 
     // CI has an untracked file only if it needs a value in it.
-    let untracked = line("TOKEN", checkout.untracked).or((deployer != Deployer::Ci).then(String::new));
+    let untracked = line("TOKEN", checkout.untracked).or((deployer != TeamMember::Ci).then(String::new));
     let tracked = line("MODE", checkout.tracked).unwrap_or_default();
     let files = [(".env", dot_env), ("untracked.env", untracked), ("tracked.env", Some(tracked))];
     files.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?))).collect()

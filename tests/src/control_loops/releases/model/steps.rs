@@ -17,7 +17,7 @@ pub(super) type ModelVariables = BTreeMap<String, String>;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum TeamStep {
     Apply {
-        by: Deployer,
+        by: TeamMember,
         checkout: TeamCheckout,
         pull: bool,
         /// The version of `web` that `--build` builds.
@@ -55,7 +55,7 @@ pub(super) enum TeamStep {
 
 /// Each has its own folder. Ada has production's original `.env`, Bob one for development, and CI none.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Deployer {
+pub(super) enum TeamMember {
     Ada,
     Bob,
     Ci,
