@@ -174,7 +174,8 @@ pub type Forecaster = Arc<
 
 /// Returns the hazards of requests, given the objects that they leave unchanged and those that the user may read. It
 /// fails if the requests cannot work. It may block.
-pub type Reviewer = fn(&View, &[Request], &BTreeSet<Key>, Timestamp, &dyn Fn(&Key) -> bool) -> StatusResult<Vec<Hazard>>;
+pub type Reviewer =
+    fn(&View, &[Request], &BTreeSet<Key>, Timestamp, &dyn Fn(&Key) -> bool) -> StatusResult<Vec<Hazard>>;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

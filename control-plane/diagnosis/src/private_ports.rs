@@ -33,7 +33,10 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
 
     for range in PublishedRange::all(&ports).take(SHOWN_MAX) {
         let message = format!("{} is for private networks only, and does not answer the Internet", range.describe());
-        let cure = format!("to let anybody connect, whatever the machine's firewall says, {}, and apply the file", range.publishing_edit());
+        let cure = format!(
+            "to let anybody connect, whatever the machine's firewall says, {}, and apply the file",
+            range.publishing_edit()
+        );
         inquiry.findings.push(Finding::new(Cause::Remark, object, message).cure(cure));
     }
 }

@@ -18,7 +18,7 @@ use copepod_api::{
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Map, Value, json};
 
-use super::grants::{RoleGrant, PodSecurityArgs, step};
+use super::grants::{PodSecurityArgs, RoleGrant, step};
 use crate::{
     cluster::targets::label,
     connection::{Client, rest_mapper::RestMapper},
@@ -212,8 +212,7 @@ pub async fn run(create: CreateArgs, client: &Client, namespace: Option<&str>) -
         Some(security) if client.limits().await?.is_some() => {
             let objects = vec![step(RBAC, "rolebindings", scope, &name, TxnAction::Create(object.clone()))];
             let dry_run = dry_run == DryRun::Server;
-            let grant =
-                RoleGrant { command: "create rolebinding", namespace: Some(scope), objects, security, dry_run };
+            let grant = RoleGrant { command: "create rolebinding", namespace: Some(scope), objects, security, dry_run };
             grant.send(client).await?;
 
             if create.output.is_some() && !dry_run {

@@ -133,7 +133,9 @@ async fn describe(
 
         for waiting in services.iter().filter(|it| selects(it, template) && condition(it, PORTS_REQUESTED).is_some()) {
             let name = text_at(waiting, "metadata.name");
-            warnings.insert(format!("service/{name} is waiting for a port; see `copepod why service/{name} -n {namespace}`"));
+            warnings.insert(format!(
+                "service/{name} is waiting for a port; see `copepod why service/{name} -n {namespace}`"
+            ));
         }
 
         let state = match held {

@@ -110,7 +110,9 @@ fn only_a_loopback_port_is_allowed_beside_an_access_rule() {
     let convert = |port: &str| objects(ComposeProject::default(), &format!("{site}, ports: [{port}]"));
 
     assert!(convert("'127.0.0.1:8080:80'").is_ok());
-    for port in ["'8080:80'", "80", "'10.0.0.5:8080:80'", "'0.0.0.0:8080:80'", "{target: 80, published: 81, mode: host}"] {
+    for port in
+        ["'8080:80'", "80", "'10.0.0.5:8080:80'", "'0.0.0.0:8080:80'", "{target: 80, published: 81, mode: host}"]
+    {
         assert!(convert(port).unwrap_err().contains("reach port 80 directly"), "{port}");
     }
 }

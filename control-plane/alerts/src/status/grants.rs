@@ -9,7 +9,8 @@ use copepod_problems::{AlertRule, AlertSeverity, FindingSubject};
 use super::StatusQuestion;
 use crate::{open_alerts::OpenAlert, rules::Symptom};
 
-pub(super) const UNCONFINED_ROLE: AlertRule = AlertRule { name: "UnconfinedRole", severity: AlertSeverity::Warning, wait: 0 };
+pub(super) const UNCONFINED_ROLE: AlertRule =
+    AlertRule { name: "UnconfinedRole", severity: AlertSeverity::Warning, wait: 0 };
 
 /// Returns one problem for each binding that the user may read.
 pub(super) fn unconfined(question: &StatusQuestion<'_>) -> Vec<OpenAlert> {

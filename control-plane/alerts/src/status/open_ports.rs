@@ -17,7 +17,8 @@ use super::StatusQuestion;
 use crate::{open_alerts::OpenAlert, rules::Symptom};
 
 /// An upgrade closes no port, so this is listed as a problem, but sends no alert.
-pub(super) const PORT_STILL_PUBLIC: AlertRule = AlertRule { name: "PortStillPublic", severity: AlertSeverity::Warning, wait: 0 };
+pub(super) const PORT_STILL_PUBLIC: AlertRule =
+    AlertRule { name: "PortStillPublic", severity: AlertSeverity::Warning, wait: 0 };
 
 pub(super) fn all(question: &StatusQuestion<'_>) -> Vec<OpenAlert> {
     let mut by_namespace: BTreeMap<&str, (Vec<Value>, Vec<Value>)> = BTreeMap::new();

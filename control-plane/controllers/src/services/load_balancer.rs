@@ -255,7 +255,11 @@ fn recorded_on_nodes(view: &View, service: &Service) -> Option<ClaimScope> {
 pub fn unavailable_ports(view: &View, key: &Key) -> Vec<String> {
     let Some(service) = view.get::<Service>(key.namespace(), key.name()) else { return Vec::new() };
     let is_foreign = has_addresses(&service) && is_anothers(service.object());
-    if !is_balancer(&service) || is_foreign || pooled::is_pooled(view, &service) || node_addresses::is_all_in_cloud(view) {
+    if !is_balancer(&service)
+        || is_foreign
+        || pooled::is_pooled(view, &service)
+        || node_addresses::is_all_in_cloud(view)
+    {
         return Vec::new();
     }
 

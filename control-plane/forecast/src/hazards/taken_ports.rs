@@ -100,7 +100,13 @@ mod tests {
         let requests = [
             applied(Request::of::<IngressClass>(&admin, "", "copepod", "", class)),
             service("old", &[80, 8090, 8095]),
-            Request::of::<Service>(&admin, "default", "old", "status", RequestAction::Patch { patch: Patch::Merge(status) }),
+            Request::of::<Service>(
+                &admin,
+                "default",
+                "old",
+                "status",
+                RequestAction::Patch { patch: Patch::Merge(status) },
+            ),
         ];
 
         let view = cluster();
@@ -119,7 +125,10 @@ mod tests {
 
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(found[0].starts_with("1: port 22/TCP is reserved"), "{found:?}");
-        assert!(found[0].contains("port 8090/TCP, 8095/TCP of the nodes is in use by Service default/old"), "{found:?}");
+        assert!(
+            found[0].contains("port 8090/TCP, 8095/TCP of the nodes is in use by Service default/old"),
+            "{found:?}"
+        );
         assert!(found[1].starts_with("2: port 80 of the nodes routes to the Service default/old"), "{found:?}");
     }
 

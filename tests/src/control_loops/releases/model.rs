@@ -24,7 +24,7 @@ use std::{
 
 use product::{PlantedBug, Product};
 use rules::Model;
-use steps::{TeamMember, Fault, TeamStep};
+use steps::{Fault, TeamMember, TeamStep};
 
 const SEQUENCES: u64 = 500;
 

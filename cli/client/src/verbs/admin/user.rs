@@ -25,7 +25,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, if_found},
     flags::duration,
     output::{list, printable, text, time},
-    verbs::grants::{RoleGrant, PodSecurityArgs, step},
+    verbs::grants::{PodSecurityArgs, RoleGrant, step},
     width::print_table,
 };
 

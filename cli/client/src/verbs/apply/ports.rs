@@ -164,7 +164,9 @@ fn lines(placed: &[PlacedPorts], is_in_cloud: bool) -> Vec<String> {
                 let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
                 format!("is at {host}:{}", Vec::from_iter(ranges.into_iter().filter_map(numbers)).join(", :"))
             }
-            None => format!("publishes {}", Vec::from_iter(ranges.into_iter().map(PublishedRange::describe)).join(", ")),
+            None => {
+                format!("publishes {}", Vec::from_iter(ranges.into_iter().map(PublishedRange::describe)).join(", "))
+            }
         };
         lines.push(format!("{service} {location}{clients}"));
     }
@@ -200,11 +202,13 @@ fn describe(port: &PublishedPort, place: &PortPlace, is_in_cloud: bool) -> (Opti
 
 /// Returns the lines of the one hint for all private ports. The first of them serves as the example.
 fn hint(placed: &[PlacedPorts]) -> Vec<String> {
-    let private = Vec::from_iter(placed.iter().map(|(range, _)| *range).filter(|it| it.first.reach() == PortReach::Private));
+    let private =
+        Vec::from_iter(placed.iter().map(|(range, _)| *range).filter(|it| it.first.reach() == PortReach::Private));
     let Some(example) = private.first() else { return Vec::new() };
     let mut lines = vec!["hint: a private port does not answer the Internet".to_owned()];
 
-    if let Some(PublishedPort { service, target, .. }) = private.iter().map(|it| it.first).find(|it| it.port.0 == "TCP") {
+    if let Some(PublishedPort { service, target, .. }) = private.iter().map(|it| it.first).find(|it| it.port.0 == "TCP")
+    {
         lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target}`"));
         lines.push("  to publish a website, add `x-copepod: {host: NAME}` to its service".to_owned());
     }
@@ -272,7 +276,8 @@ mod tests {
     #[test]
     fn the_hint_has_each_way_in_and_says_what_opening_a_port_means() {
         let hint = output("private: 8080/TCP", "", false).1.join("\n");
-        for part in ["port-forward web :81", "x-copepod: {host: NAME}", "\"0.0.0.0:8080:81\" in `ports`; then anybody"] {
+        for part in ["port-forward web :81", "x-copepod: {host: NAME}", "\"0.0.0.0:8080:81\" in `ports`; then anybody"]
+        {
             assert!(hint.contains(part), "{hint}");
         }
         assert!(output("public: 8080/TCP", "", false).1.is_empty());

@@ -80,7 +80,11 @@ const FIXES: &[(&str, &str, &str)] = &[
     ),
     ("restricted volume types", "replace those volumes with PVCs", "replace those mounts with named volumes"),
     ("runAsUser=0", "set securityContext.runAsUser to another user", "set `user` to a number other than 0"),
-    ("runAsNonRoot != true", "set securityContext.runAsNonRoot to true", "use the level baseline for a Compose service"),
+    (
+        "runAsNonRoot != true",
+        "set securityContext.runAsNonRoot to true",
+        "use the level baseline for a Compose service",
+    ),
 ];
 
 /// For a field that no key of a Compose file sets.

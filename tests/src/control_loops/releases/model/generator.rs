@@ -3,7 +3,7 @@
 use super::{
     dice::SeededDice,
     rules::Model,
-    steps::{TeamMember, Edit, Fault, TeamCheckout, TeamStep, WEB, WORKER},
+    steps::{Edit, Fault, TeamCheckout, TeamMember, TeamStep, WEB, WORKER},
 };
 
 /// A rollback goes back at most this many steps, so that its release is still kept.

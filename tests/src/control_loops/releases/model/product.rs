@@ -37,7 +37,7 @@ use super::{
     pushes,
     rules::Process,
     server,
-    steps::{TeamMember, Edit, Fault, OVERRIDE, PRODUCTION, SERVICES, TeamCheckout, TeamStep},
+    steps::{Edit, Fault, OVERRIDE, PRODUCTION, SERVICES, TeamCheckout, TeamMember, TeamStep},
 };
 use crate::control_loops::{
     Cluster,
