@@ -29,7 +29,7 @@ impl Client {
             Some(known) => known.clone(),
             None => match self.get(APPLY_PATH).await? {
                 Ok(answer) => answer,
-                Err(status) if (400..=405).contains(&status.code()) => return Ok(None),
+                Err(status) if matches!(status.code(), 400 | 403..=405) => return Ok(None),
                 Err(status) => return Err(status.into()),
             },
         };
