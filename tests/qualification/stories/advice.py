@@ -145,11 +145,13 @@ class Operator:
         return True
 
     def follow_next_steps(self) -> None:
-        """Applies the manifests if a restore or a recovery has listed that among its next steps."""
+        """Resumes the users and applies the manifests, if a restore or a recovery has listed those next steps."""
         printed = self.scene.machines.printed
         lines = [line for text in printed for line in text.splitlines()]
         printed.clear()
 
+        if any("`copepod user resume --all`" in line for line in lines):
+            self.scene.insist("resume the users", lambda: self.scene.admin("user", "resume", "--all").ok)
         if any(hints.APPLY in hints.commands_in(line, self.inventory()) for line in lines):
             self.scene.insist("apply the manifests, as Copepod has asked", self.scene.apply_shop)
 
