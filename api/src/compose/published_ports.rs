@@ -154,10 +154,6 @@ impl PublishedPort {
         self.port == other.port && (!has_node_port || self.declared_by == other.declared_by)
     }
 
-    pub fn is_open_in(&self, ports: &[PublishedPort]) -> bool {
-        ports.iter().any(|other| self.is_same(other) && other.is_open())
-    }
-
     fn is_followed_by(&self, next: &PublishedPort) -> bool {
         let step = |one: Option<i64>, other: Option<i64>| one.zip(other).is_some_and(|(one, other)| one + 1 == other);
         (&self.declared_by, self.binding, self.declared) == (&next.declared_by, next.binding, next.declared)
