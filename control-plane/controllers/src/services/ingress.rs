@@ -131,7 +131,7 @@ pub fn port_conflicts(view: &View, key: &Key) -> Vec<String> {
 /// Reports a port that an Ingress cannot get at the addresses of nodes, without waiting for the controller.
 pub fn unavailable_port(view: &View, key: &Key) -> Option<String> {
     served(view, key).filter(|ingress| ingress_service::of_ingress(view, ingress.object()).is_none())?;
-    taken_ports(view)
+    taken_ports(view, key.namespace())
 }
 
 fn served(view: &View, key: &Key) -> Option<TypedObject<Ingress>> {
@@ -193,7 +193,7 @@ fn warn(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     // Only a Gateway that was there before the first Ingress can have one of their ports.
     let of_gateways = ingress.meta().annotations.contains_key(CLAIM_ORDER).then(|| entry_points::refused_ports(view));
-    let ports = taken_ports(view)
+    let ports = taken_ports(view, key.namespace())
         .into_iter()
         .chain(of_gateways.into_iter().flatten().filter(|(who, _)| who.is_none()).map(|(_, why)| why));
     let mut known = KnownListeners::new(view);
@@ -280,12 +280,11 @@ fn pool_addresses(view: &View, service: &Key) -> Vec<String> {
     balancer.flatten().filter_map(|given| given.ip.clone()).collect()
 }
 
-/// Ports of the gateway that lead to a balanced service instead.
-fn taken_ports(view: &View) -> Option<String> {
+/// Ports of the gateway that lead to a balanced service instead, described for the readers of `namespace`.
+fn taken_ports(view: &View, namespace: &str) -> Option<String> {
     let (port, service) = load_balancer::before_gateway(view)?;
-    Some(format!(
-        "port {port} of the nodes routes to the Service {service} and not to Ingresses; change that Service's port"
-    ))
+    let service = service.as_seen_from(namespace, "Service");
+    Some(format!("port {port} of the nodes routes to {service} and not to Ingresses; change that Service's port"))
 }
 
 /// What a request would miss on its way: services, their ports and pods, and certificates.

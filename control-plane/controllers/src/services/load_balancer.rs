@@ -21,7 +21,7 @@ mod tests;
 use std::{collections::BTreeSet, net::IpAddr};
 
 use copepod_api::{
-    Key, Object, Plan, Timestamp, TypedObject, User,
+    Key, NamespacedName, Object, Plan, Timestamp, TypedObject, User,
     address_pools::{ADDRESS_POOLS, ANNOUNCED_BY},
     k8s_openapi::api::{
         core::v1::{LoadBalancerIngress, Service},
@@ -268,11 +268,11 @@ pub fn unavailable_ports(view: &View, key: &Key) -> Vec<String> {
 }
 
 /// A balanced service that holds a port of Ingresses.
-pub fn before_gateway(view: &View) -> Option<(i32, String)> {
+pub fn before_gateway(view: &View) -> Option<(i32, NamespacedName)> {
     view.list::<Service>(None).filter(|service| has_addresses(service)).find_map(|service| {
         let held = claims::held(&service).filter(|held| held.scope == ClaimScope::Nodes)?;
         let (_, port) = claims::INGRESS_PORTS.into_iter().find(|port| held.ports.contains(port))?;
-        Some((port.into(), service.key().name.to_string()))
+        Some((port.into(), service.key().name.clone()))
     })
 }
 

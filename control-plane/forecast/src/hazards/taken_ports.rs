@@ -129,7 +129,7 @@ mod tests {
             found[0].contains("port 8090/TCP, 8095/TCP of the nodes is in use by Service default/old"),
             "{found:?}"
         );
-        assert!(found[1].starts_with("2: port 80 of the nodes routes to the Service default/old"), "{found:?}");
+        assert!(found[1].starts_with("2: port 80 of the nodes routes to Service default/old"), "{found:?}");
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Ports and addresses go by the age of the claim, whatever users write into their Services.
 
-use copepod_api::{address_pools::ANNOUNCED_BY, k8s_openapi::api::core::v1::Service, port_claims::balanced_ports};
+use copepod_api::{
+    NamespacedName, address_pools::ANNOUNCED_BY, k8s_openapi::api::core::v1::Service, port_claims::balanced_ports,
+};
 use serde_json::{Value, json};
 
 use super::{
     has_addresses,
     tests::{add_pool, add_service, settled, why, world},
 };
-use crate::fixture::ControllerFixture;
+use crate::{fixture::ControllerFixture, services::ingress::unavailable_port};
 
 /// What nodes forward to each Service that has addresses.
 fn forwarded(world: &ControllerFixture) -> String {
@@ -87,7 +89,24 @@ fn ingresses_keep_their_ports_unless_a_service_held_them_before() {
     edit(&mut world, "old", 80, |service| service["metadata"]["labels"] = json!({}));
     settled(&mut world);
     assert_eq!(forwarded(&world), "tls:443");
-    assert_eq!(super::before_gateway(&world.view), Some((443, "default/tls".to_owned())));
+    assert_eq!(super::before_gateway(&world.view), Some((443, NamespacedName::new("default", "tls"))));
+}
+
+#[test]
+fn a_site_learns_the_name_of_a_service_only_in_its_own_namespace() {
+    let mut world = world(1, &[("tls", 443)]);
+    settled(&mut world);
+    let class = json!({"spec": {"controller": "copepod.io/gateway"}});
+    world.create("networking.k8s.io", "ingressclasses", "IngressClass", "", "copepod", class);
+
+    for (namespace, holder) in [("default", "Service default/tls"), ("kube-system", "a Service of another namespace")] {
+        let ingress = json!({"spec": {"ingressClassName": "copepod"}});
+        world.create("networking.k8s.io", "ingresses", "Ingress", namespace, "web", ingress);
+
+        let key = world.key(&format!("ingresses.networking.k8s.io {namespace}/web"));
+        let message = unavailable_port(&world.view, &key).unwrap();
+        assert!(message.starts_with(&format!("port 443 of the nodes routes to {holder} and")), "{message}");
+    }
 }
 
 #[test]
