@@ -34,7 +34,10 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent};
 use serde_json::Value;
 
-use self::{claims::PortRequest, status::BalancerStatus};
+use self::{
+    claims::{PortObstacle, PortRequest},
+    status::BalancerStatus,
+};
 use super::{
     address_pools::pool,
     endpointslice::{families, service_of},
@@ -251,8 +254,18 @@ fn recorded_on_nodes(view: &View, service: &Service) -> Option<ClaimScope> {
     node_addresses::machines(view).iter().any(|(address, _)| is_listed(*address)).then_some(scope)
 }
 
-/// Describes all ports that a Service cannot get at the addresses of nodes, without waiting for the controller.
-pub fn unavailable_ports(view: &View, key: &Key) -> Vec<String> {
+/// Describes the ports that a Service cannot get at the addresses of nodes, except those it waited for `before`.
+pub fn newly_unavailable_ports(before: &View, after: &View, key: &Key) -> Vec<String> {
+    let awaited: PortSet = port_obstacles(before, key).into_iter().flat_map(|obstacle| obstacle.ports).collect();
+    let describe = |obstacle: PortObstacle| {
+        let ports = &obstacle.ports - &awaited;
+        (!ports.is_empty()).then(|| format!("port {} {}", format_ports(&ports), obstacle.reason))
+    };
+    port_obstacles(after, key).into_iter().filter_map(describe).collect()
+}
+
+/// Returns all ports that a Service cannot get at the addresses of nodes, without waiting for the controller.
+fn port_obstacles(view: &View, key: &Key) -> Vec<PortObstacle> {
     let Some(service) = view.get::<Service>(key.namespace(), key.name()) else { return Vec::new() };
     let is_foreign = has_addresses(&service) && is_anothers(service.object());
     if !is_balancer(&service)
@@ -263,8 +276,7 @@ pub fn unavailable_ports(view: &View, key: &Key) -> Vec<String> {
         return Vec::new();
     }
 
-    let obstacles = PortRequest::of(view, &service, claims::scope_on_nodes(&service)).obstacles();
-    obstacles.iter().map(|it| format!("port {} {}", format_ports(&it.ports), it.reason)).collect()
+    PortRequest::of(view, &service, claims::scope_on_nodes(&service)).obstacles()
 }
 
 /// A balanced service that holds a port of Ingresses.

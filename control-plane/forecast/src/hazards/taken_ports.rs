@@ -1,7 +1,8 @@
 //! Refuses a Compose apply that asks for a port that something else has.
 //!
 //! Such an apply would give up the service's previous ports and get no new ones. It is not a hazard, because accepting
-//! it would not free the port. Manifests keep Kubernetes' behaviour: their Services wait.
+//! it would not free the port. Manifests keep Kubernetes' behaviour: their Services wait. A conflict that an object
+//! already had is not refused, because it would block unrelated changes, such as adding a password.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use copepod_releases::transaction::FROM_BACKUP_ANNOTATION;
 use copepod_store::View;
 
 /// Fails with one refusal for each changed Service or Ingress. `after` has all requests applied.
-pub(super) fn check(after: &View, requests: &[Request], unchanged: &BTreeSet<Key>) -> StatusResult<()> {
+pub(super) fn check(before: &View, after: &View, requests: &[Request], unchanged: &BTreeSet<Key>) -> StatusResult<()> {
     let refusals = requests.iter().enumerate().filter_map(|(index, request)| {
         let key = request.target.key();
         let is_applied = matches!(request.options.purpose, Some(TxnPurpose::Apply(_))) && !unchanged.contains(&key);
@@ -26,20 +27,20 @@ pub(super) fn check(after: &View, requests: &[Request], unchanged: &BTreeSet<Key
         if !meta.labels.contains_key(PROJECT_LABEL) || meta.annotations.contains_key(FROM_BACKUP_ANNOTATION) {
             return None;
         }
-        Some((index, Status::new(422, "PortTaken", obstacle(after, &key)?)))
+        Some((index, Status::new(422, "PortTaken", new_obstacle(before, after, &key)?)))
     });
     combine_refusals(refusals.collect())
 }
 
-fn obstacle(view: &View, key: &Key) -> Option<String> {
+fn new_obstacle(before: &View, after: &View, key: &Key) -> Option<String> {
     if key.resource == INGRESSES {
-        return ingress::unavailable_port(view, key);
+        return ingress::unavailable_port(after, key).filter(|_| ingress::unavailable_port(before, key).is_none());
     }
     if key.resource != SERVICES {
         return None;
     }
 
-    let taken = load_balancer::unavailable_ports(view, key).join("; ");
+    let taken = load_balancer::newly_unavailable_ports(before, after, key).join("; ");
     let fix = "publish another port, or replace the port of a web service with `x-copepod: {host: NAME}`";
     (!taken.is_empty()).then(|| format!("{taken}; {fix}"))
 }
@@ -114,7 +115,11 @@ mod tests {
     }
 
     fn refusals(requests: &[Request]) -> Vec<String> {
-        let outcome = review_changes(&running(), requests, &BTreeSet::new(), Timestamp::UNIX_EPOCH, &|_| true);
+        refusals_in(&running(), requests)
+    }
+
+    fn refusals_in(view: &View, requests: &[Request]) -> Vec<String> {
+        let outcome = review_changes(view, requests, &BTreeSet::new(), Timestamp::UNIX_EPOCH, &|_| true);
         let all = outcome.err().map(|status| split_refusals(&status)).unwrap_or_default();
         all.iter().map(|(index, status)| format!("{index}: {}", status.message())).collect()
     }
@@ -136,5 +141,18 @@ mod tests {
     fn a_port_can_move_within_an_apply_and_a_manifest_can_wait() {
         assert_eq!(refusals(&[service("old", &[8095]), service("new", &[8090]), site()]), [""; 0]);
         assert_eq!(refusals(&[service("manifest", &[8090])]), [""; 0]);
+    }
+
+    #[test]
+    fn only_a_new_conflict_is_refused() {
+        let view = running();
+        let waiting = [service("late", &[8090]), site()];
+        let view = fork_with(&view, &waiting, Timestamp::UNIX_EPOCH, &mut dice(&view)).view;
+
+        assert_eq!(refusals_in(&view, &[service("late", &[8090, 9000]), site()]), [""; 0]);
+
+        let found = refusals_in(&view, &[service("late", &[8090, 8095])]);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("0: port 8095/TCP of the nodes is in use"), "{found:?}");
     }
 }
