@@ -172,10 +172,16 @@ pub type Forecaster = Arc<
     dyn Fn(&View, &[Request], &dyn Fn(&Key) -> bool, &dyn Fn() -> bool) -> StatusResult<ForecastReply> + Send + Sync,
 >;
 
-/// Returns the hazards of requests, given the objects that they leave unchanged and those that the user may read. It
-/// fails if the requests cannot work. It may block.
-pub type Reviewer =
-    fn(&View, &[Request], &BTreeSet<Key>, Timestamp, &dyn Fn(&Key) -> bool) -> StatusResult<Vec<Hazard>>;
+/// Returns the hazards of requests, given the objects that they leave unchanged, those that they restore from a backup,
+/// and those that the user may read. It fails if the requests cannot work. It may block.
+pub type Reviewer = fn(
+    &View,
+    &[Request],
+    &BTreeSet<Key>,
+    &BTreeSet<Key>,
+    Timestamp,
+    &dyn Fn(&Key) -> bool,
+) -> StatusResult<Vec<Hazard>>;
 
 /// Answers requests for files that are the same for everybody. A function, so that whoever changes a file compiles the
 /// binary and not the server.

@@ -158,7 +158,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
         Ok((all, loss_warnings))
     };
     let (prepared, loss_warnings) = blocking(prepare).await?;
-    let ClientTxnRequests { mut requests, kept, release, is_dry_run, mut foreign } =
+    let ClientTxnRequests { mut requests, kept, release, is_dry_run, mut foreign, restored } =
         releases::replace_gone_images(front, prepared, authorizer.clone()).await?;
     let keys: Vec<Key> = requests.iter().map(|request| request.target.key()).collect();
     notes.objects(&view, keys.iter().cloned());
@@ -169,9 +169,9 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let mut results;
     if is_dry_run || release.is_some() {
         results = submit(front, &view, requests.clone(), is_dry_run).await?;
-        accepted = review::after_dry_run(front, &acceptance, authorizer.clone(), requests, &results).await?;
+        accepted = review::after_dry_run(front, &acceptance, authorizer.clone(), requests, &results, restored).await?;
     } else {
-        review::before_submit(front, &acceptance, &mut requests).await?;
+        review::before_submit(front, &acceptance, &mut requests, restored).await?;
         results = submit(front, &view, requests, is_dry_run).await?;
     }
 

@@ -94,18 +94,20 @@ pub fn review(view: &View, requests: &[Request], now: Timestamp, may_read: &dyn 
 }
 
 /// Does the same, without carrying out the requests for objects that a dry run has found to stay `unchanged`. It
-/// fails for a write that cannot work, whichever hazards are accepted.
+/// fails for a write that cannot work, whichever hazards are accepted. `restored` has the objects whose manifests come
+/// from a backup.
 pub fn review_changes(
     view: &View,
     requests: &[Request],
     unchanged: &BTreeSet<Key>,
+    restored: &BTreeSet<Key>,
     now: Timestamp,
     may_read: &dyn Fn(&Key) -> bool,
 ) -> StatusResult<Vec<Hazard>> {
     let changes: Vec<Request> = requests.iter().filter(|it| !unchanged.contains(&it.target.key())).cloned().collect();
     let after = fork_with(view, &changes, now, &mut dice(view)).view;
 
-    taken_ports::check(view, &after, requests, unchanged)?;
+    taken_ports::check(view, &after, requests, unchanged, restored)?;
     Ok(WriteReview { before: view, after: &after, requests, now, may_read }.hazards())
 }
 

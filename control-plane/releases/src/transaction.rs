@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use copepod_api::{
     DeleteOptions, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User, WriteOptions,
+    json::at,
     releases::ReleaseOrder,
     request::{DeletionPropagation, FieldValidation, TxnPurpose, refusals::combine_refusals},
     transactions::{ApplyCause, ApplyRequest, ObjectPlace, PruneRequest, TxnAction, TxnObject},
@@ -30,6 +31,8 @@ pub struct TxnWrites {
     pub order: Option<ReleaseOrder>,
     /// The writes to objects of other projects, with the index of each request.
     pub foreign: Vec<(usize, ForeignWrite)>,
+    /// The objects whose manifests come from a backup. Their requests no longer have the annotation that says so.
+    pub restored: BTreeSet<Key>,
 }
 
 impl TxnWrites {
@@ -50,6 +53,7 @@ impl TxnWrites {
         }
 
         check(&txn)?;
+        let restored = restored_keys(&txn);
         let mut foreign = mark_manifests(&mut txn, view, order.as_ref());
         if order.as_ref().is_some_and(|order| order.rollback_to.is_some()) {
             // A rollback skips the objects of other projects, and has its own warnings.
@@ -101,7 +105,7 @@ impl TxnWrites {
         }
 
         let (Some(set), Some(PruneRequest { keep, all })) = (set, prune) else {
-            return Ok(TxnWrites { requests, kept: Vec::new(), order, foreign });
+            return Ok(TxnWrites { requests, kept: Vec::new(), order, foreign, restored });
         };
         let named: BTreeSet<Key> =
             requests.iter().map(|it| it.target.key()).chain(keep.into_iter().map(ObjectPlace::key)).collect();
@@ -116,7 +120,7 @@ impl TxnWrites {
 
         requests.extend(pruned.iter().map(|it| request(it.key.clone(), "", deletion(Some(it.meta.uid.clone()), None))));
         let kept = kept.iter().map(|member| member.key.clone()).collect();
-        Ok(TxnWrites { requests, kept, order, foreign })
+        Ok(TxnWrites { requests, kept, order, foreign, restored })
     }
 }
 
@@ -127,6 +131,15 @@ pub fn check_foreign_writes(foreign: &[(usize, ForeignWrite)]) -> StatusResult<(
         _ => None,
     });
     combine_refusals(refusals.collect())
+}
+
+/// Returns the objects whose manifests come from a backup. It must precede `mark_manifests`, which removes the mark.
+fn restored_keys(txn: &ApplyRequest) -> BTreeSet<Key> {
+    let manifests = txn.objects.iter().filter_map(applied_manifest);
+    manifests
+        .filter(|(_, manifest)| at(manifest, "metadata.annotations").get(FROM_BACKUP_ANNOTATION).is_some())
+        .map(|(key, _)| key)
+        .collect()
 }
 
 /// Marks the manifests with their project, and checks their pins. Returns the writes that need a warning or a refusal.
@@ -175,4 +188,36 @@ fn check(txn: &ApplyRequest) -> StatusResult<()> {
 fn applied_manifest(object: &TxnObject) -> Option<(Key, &Value)> {
     let TxnAction::Object(manifest) = &object.action else { return None };
     Some((object.place.clone().key(), manifest))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn service(name: &str, annotations: Value) -> TxnObject {
+        let place = ObjectPlace {
+            group: String::new(),
+            plural: "services".into(),
+            namespace: "copy".into(),
+            name: name.into(),
+        };
+        let metadata = json!({"name": name, "annotations": annotations});
+        let manifest = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata});
+        TxnObject { place, version: "v1".into(), action: TxnAction::Object(manifest) }
+    }
+
+    #[test]
+    fn a_manifest_from_a_backup_is_recorded_although_its_annotation_is_removed() {
+        let objects = vec![service("saved", json!({FROM_BACKUP_ANNOTATION: "shop/saved"})), service("new", json!({}))];
+        let txn = ApplyRequest { objects, manager: "copepod".into(), ..ApplyRequest::default() };
+        let writes = TxnWrites::of(txn, &User::system("admin"), &View::default(), &|_| true).unwrap();
+
+        assert_eq!(writes.restored, BTreeSet::from([writes.requests[0].target.key()]));
+        let RequestAction::Patch { patch: Patch::Apply(manifest) } = &writes.requests[0].action else {
+            panic!("the request is not an apply");
+        };
+        assert!(at(manifest, "metadata.annotations").get(FROM_BACKUP_ANNOTATION).is_none());
+    }
 }

@@ -28,14 +28,20 @@ use crate::{
 /// No rule concerns writes to these, unless they are deletions. So they are spared the review.
 const HARMLESS_RESOURCES: [Resource; 4] = [CONFIG_MAPS, SECRETS, PODS, EVENTS];
 
-/// Reviews requests that are about to be submitted, and records in them which hazards were accepted.
-pub async fn before_submit(front: &ApiFrontend, acceptance: &Acceptance, requests: &mut [Request]) -> StatusResult<()> {
+/// Reviews requests that are about to be submitted, and records in them which hazards were accepted. `restored` has the
+/// objects whose manifests come from a backup.
+pub async fn before_submit(
+    front: &ApiFrontend,
+    acceptance: &Acceptance,
+    requests: &mut [Request],
+    restored: BTreeSet<Key>,
+) -> StatusResult<()> {
     if !requests.iter().any(may_have_hazards) {
         return Ok(());
     }
 
     let view = read::view(&*front.store, None).await?;
-    let hazards = find(front, front.access.at(&view), requests.to_vec(), BTreeSet::new()).await?;
+    let hazards = find(front, front.access.at(&view), requests.to_vec(), BTreeSet::new(), restored).await?;
     if let Err(refusal) = acceptance.check(&hazards) {
         // Nobody should be asked to accept a write that then fails.
         let mut trial = requests[..requests.len().min(REQUESTS_MAX)].to_vec();
@@ -61,6 +67,7 @@ pub async fn after_dry_run(
     authorizer: Authorizer,
     requests: Vec<Request>,
     results: &[ApplyResult],
+    restored: BTreeSet<Key>,
 ) -> StatusResult<Vec<String>> {
     if !requests.iter().zip(results).any(|(request, result)| result.is_change() && may_have_hazards(request)) {
         return Ok(Vec::new());
@@ -71,7 +78,7 @@ pub async fn after_dry_run(
         unchanged.remove(&request.target.key());
     }
 
-    let hazards = find(front, authorizer, requests, unchanged).await?;
+    let hazards = find(front, authorizer, requests, unchanged, restored).await?;
     acceptance.check(&hazards)?;
     Ok(hazards.into_iter().map(|hazard| hazard.id.to_string()).collect())
 }
@@ -90,6 +97,7 @@ async fn find(
     authorizer: Authorizer,
     mut requests: Vec<Request>,
     unchanged: BTreeSet<Key>,
+    restored: BTreeSet<Key>,
 ) -> StatusResult<Vec<Hazard>> {
     let Some(review) = front.config.review else { return Ok(Vec::new()) };
 
@@ -110,7 +118,7 @@ async fn find(
         }
 
         let is_readable = |key: &Key| may_read(&authorizer, &requests[0].user, access_to(key, "get"));
-        let found = review(authorizer.view(), &requests, &unchanged, Timestamp::now(), &is_readable);
+        let found = review(authorizer.view(), &requests, &unchanged, &restored, Timestamp::now(), &is_readable);
         found.map(|hazards| [running, hazards].concat())
     })
     .await

@@ -1,7 +1,7 @@
 //! Creates, updates, patches and deletes: from an HTTP request to a `Request`, and from a `WriteResponse` to an HTTP
 //! response.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use axum::{extract::Request as HttpRequest, response::Response};
 use copepod_access::{AccessRequest, permissions::ExtraPermission};
@@ -107,7 +107,7 @@ pub async fn answer(
 
     let mut requests = vec![Request { user, target: info.target(), action, options }];
     if let Some(acceptance) = &acceptance {
-        Box::pin(review::before_submit(front, acceptance, &mut requests)).await?;
+        Box::pin(review::before_submit(front, acceptance, &mut requests, BTreeSet::new())).await?;
     }
     let replies = match submit(&*front.store, requests).await {
         Ok(replies) => replies,
@@ -315,7 +315,7 @@ async fn delete_collection(
     let mut accepted = Vec::new();
     if let Some(acceptance) = acceptance.filter(|_| !objects.is_empty()) {
         let mut all: Vec<Request> = objects.iter().map(|object| deletion_of(&object.key)).collect();
-        review::before_submit(front, &acceptance, &mut all).await?;
+        review::before_submit(front, &acceptance, &mut all, BTreeSet::new()).await?;
         accepted = all.swap_remove(0).options.accepted;
     }
 

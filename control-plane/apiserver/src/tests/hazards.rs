@@ -19,6 +19,7 @@ pub fn review(
     _: &View,
     requests: &[Request],
     _: &BTreeSet<Key>,
+    _: &BTreeSet<Key>,
     _: Timestamp,
     _: &dyn Fn(&Key) -> bool,
 ) -> copepod_api::StatusResult<Vec<Hazard>> {

@@ -1,5 +1,7 @@
 //! A transaction as clients send it, and the authorization of the requests that it stands for.
 
+use std::collections::BTreeSet;
+
 use copepod_access::{AccessRequest, RequestAttributes, permissions::ExtraPermission};
 use copepod_api::{
     Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, User,
@@ -32,6 +34,8 @@ pub struct ClientTxnRequests {
     pub is_dry_run: bool,
     /// The writes to objects of other projects, with the index of each request.
     pub foreign: Vec<(usize, ForeignWrite)>,
+    /// The objects whose manifests come from a backup.
+    pub restored: BTreeSet<Key>,
 }
 
 impl ClientTxnRequests {
@@ -63,10 +67,10 @@ impl ClientTxn {
         authorizer: &Authorizer,
     ) -> StatusResult<ClientTxnRequests> {
         let is_dry_run = self.0.dry_run;
-        let TxnWrites { requests, kept, order, foreign } =
+        let TxnWrites { requests, kept, order, foreign, restored } =
             TxnWrites::of(self.0, user, view, &|key| may_read(authorizer, user, access_to(key, "get")))?;
 
-        let mut all = ClientTxnRequests { requests, kept, release: None, is_dry_run, foreign };
+        let mut all = ClientTxnRequests { requests, kept, release: None, is_dry_run, foreign, restored };
         if let Some(order) = order {
             let draft = releases::draft(order, std::mem::take(&mut all.requests), user, authorizer)?;
             all.set_release(draft, view);

@@ -13,18 +13,23 @@ use copepod_api::{
     resource::{INGRESSES, SERVICES},
 };
 use copepod_controllers::services::{ingress, load_balancer};
-use copepod_releases::transaction::FROM_BACKUP_ANNOTATION;
 use copepod_store::View;
 
 /// Fails with one refusal for each changed Service or Ingress. `after` has all requests applied.
-pub(super) fn check(before: &View, after: &View, requests: &[Request], unchanged: &BTreeSet<Key>) -> StatusResult<()> {
+pub(super) fn check(
+    before: &View,
+    after: &View,
+    requests: &[Request],
+    unchanged: &BTreeSet<Key>,
+    restored: &BTreeSet<Key>,
+) -> StatusResult<()> {
     let refusals = requests.iter().enumerate().filter_map(|(index, request)| {
         let key = request.target.key();
         let is_applied = matches!(request.options.purpose, Some(TxnPurpose::Apply(_))) && !unchanged.contains(&key);
         let meta = &after.object(&key).filter(|_| is_applied)?.meta;
 
         // A backup may be restored beside the project that it was made of.
-        if !meta.labels.contains_key(PROJECT_LABEL) || meta.annotations.contains_key(FROM_BACKUP_ANNOTATION) {
+        if !meta.labels.contains_key(PROJECT_LABEL) || restored.contains(&key) {
             return None;
         }
         Some((index, Status::new(422, "PortTaken", new_obstacle(before, after, &key)?)))
@@ -119,7 +124,8 @@ mod tests {
     }
 
     fn refusals_in(view: &View, requests: &[Request]) -> Vec<String> {
-        let outcome = review_changes(view, requests, &BTreeSet::new(), Timestamp::UNIX_EPOCH, &|_| true);
+        let outcome =
+            review_changes(view, requests, &BTreeSet::new(), &BTreeSet::new(), Timestamp::UNIX_EPOCH, &|_| true);
         let all = outcome.err().map(|status| split_refusals(&status)).unwrap_or_default();
         all.iter().map(|(index, status)| format!("{index}: {}", status.message())).collect()
     }
@@ -154,5 +160,16 @@ mod tests {
         let found = refusals_in(&view, &[service("late", &[8090, 8095])]);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].starts_with("0: port 8095/TCP of the nodes is in use"), "{found:?}");
+    }
+
+    #[test]
+    fn a_project_from_a_backup_can_wait() {
+        let requests = [service("copy", &[8090]), site()];
+        assert_eq!(refusals(&requests).len(), 2);
+
+        let restored = BTreeSet::from_iter(requests.iter().map(|request| request.target.key()));
+        let outcome =
+            review_changes(&running(), &requests, &BTreeSet::new(), &restored, Timestamp::UNIX_EPOCH, &|_| true);
+        assert!(outcome.is_ok());
     }
 }
