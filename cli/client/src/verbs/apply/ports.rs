@@ -39,10 +39,10 @@ type PlacedPorts<'a> = (PublishedRange<'a>, PortPlace);
 
 /// Prints who will be able to reach each port, for a command that does not wait for addresses.
 pub async fn announce(client: &Client, manifests: &[ObjectManifest]) {
-    for (services, workloads) in by_namespace(manifests).values() {
-        let ports = PublishedPort::of_compose(services, workloads);
+    for (namespace, (services, workloads)) in by_namespace(manifests) {
+        let ports = PublishedPort::of_compose(&services, &workloads);
         let placed = Vec::from_iter(PublishedRange::all(&ports).map(|range| (range, PortPlace::default())));
-        print(client, &placed).await;
+        print(client, namespace, &placed).await;
     }
 }
 
@@ -72,7 +72,7 @@ pub async fn print_all(client: &Client, manifests: &[ObjectManifest], printed: &
             }
             placed.push((range, place));
         }
-        print(client, &placed).await;
+        print(client, namespace, &placed).await;
     }
 }
 
@@ -131,9 +131,9 @@ async fn locate(client: &Client, namespace: &str, port: &PublishedPort, services
     Ok(PortPlace { addresses, node: Some(name.to_owned()) })
 }
 
-async fn print(client: &Client, placed: &[PlacedPorts<'_>]) {
+async fn print(client: &Client, namespace: &str, placed: &[PlacedPorts<'_>]) {
     let is_in_cloud = placed.iter().any(|(range, _)| is_private_and_fixed(range.first)) && is_in_cloud(client).await;
-    for line in lines(placed, is_in_cloud).into_iter().chain(hint(placed)) {
+    for line in lines(placed, is_in_cloud).into_iter().chain(hint(namespace, placed)) {
         println!("{}", plain(&line));
     }
 }
@@ -201,7 +201,7 @@ fn describe(port: &PublishedPort, place: &PortPlace, is_in_cloud: bool) -> (Opti
 }
 
 /// Returns the lines of the one hint for all private ports. The first of them serves as the example.
-fn hint(placed: &[PlacedPorts]) -> Vec<String> {
+fn hint(namespace: &str, placed: &[PlacedPorts]) -> Vec<String> {
     let private =
         Vec::from_iter(placed.iter().map(|(range, _)| *range).filter(|it| it.first.reach() == PortReach::Private));
     let Some(example) = private.first() else { return Vec::new() };
@@ -209,7 +209,7 @@ fn hint(placed: &[PlacedPorts]) -> Vec<String> {
 
     if let Some(PublishedPort { service, target, .. }) = private.iter().map(|it| it.first).find(|it| it.port.0 == "TCP")
     {
-        lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target}`"));
+        lines.push(format!("  to connect from here, use `copepod port-forward {service} :{target} -n {namespace}`"));
         lines.push("  to publish a website, add `x-copepod: {host: NAME}` to its service".to_owned());
     }
 
@@ -247,7 +247,7 @@ mod tests {
 
         let place = || PortPlace { addresses: addresses.clone(), node: None };
         let placed = Vec::from_iter(PublishedRange::all(&ports).map(|range| (range, place())));
-        (lines(&placed, is_in_cloud), hint(&placed))
+        (lines(&placed, is_in_cloud), hint("staging", &placed))
     }
 
     #[test]
@@ -281,5 +281,11 @@ mod tests {
             assert!(hint.contains(part), "{hint}");
         }
         assert!(output("public: 8080/TCP", "", false).1.is_empty());
+    }
+
+    #[test]
+    fn the_hint_forwards_a_port_in_the_namespace_of_the_apply() {
+        let hint = output("private: 8080/TCP", "", false).1.join("\n");
+        assert!(hint.contains("`copepod port-forward web :81 -n staging`"), "{hint}");
     }
 }
