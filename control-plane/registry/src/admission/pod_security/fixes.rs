@@ -22,9 +22,11 @@ pub fn fixes(level: &str, pod: &Value) -> BTreeSet<String> {
             }
             // Without an address, these two are public.
             Some(address) if [80, 443].contains(&number) => {
-                format!("replace {address}:{number} with another port, without an address, which is private")
+                format!("replace {address}:{number} with another port, without an address, which is private; {EXPOSE}")
             }
-            Some(address) => format!("remove the address from {address}:{number}, which leaves the port private"),
+            Some(address) => {
+                format!("remove the address from {address}:{number}, which leaves the port private; {EXPOSE}")
+            }
         })
     });
 
@@ -87,6 +89,9 @@ const FIXES: &[(&str, &str, &str)] = &[
     ),
 ];
 
+/// The alternative to a private port, which a Compose file may not have beside an access rule.
+const EXPOSE: &str = "if the port has access rules, use `expose` instead";
+
 /// For a field that no key of a Compose file sets.
 const NOT_IN_COMPOSE: &str = "revert the edit that added this setting, which is not from the Compose file";
 
@@ -122,5 +127,19 @@ mod tests {
 
         let others = found.iter().map(|it| it.what).filter(|control| of(control, true).is_none());
         assert_eq!(Vec::from_iter(others), ["hostPath volumes", "hostPort"]);
+    }
+
+    #[test]
+    fn the_fix_of_a_loopback_port_also_offers_expose() {
+        for number in [80, 8080] {
+            let ports = json!([{"containerPort": 80, "hostPort": number, "hostIP": "127.0.0.1"}]);
+            let pod = json!({
+                "metadata": {"labels": {SERVICE_LABEL: "web"}},
+                "spec": {"containers": [{"name": "web", "ports": ports}]},
+            });
+
+            let found = fixes("baseline", &pod);
+            assert!(found.iter().any(|fix| fix.ends_with("use `expose` instead")), "{found:?}");
+        }
     }
 }
