@@ -1,6 +1,6 @@
 //! Removes credentials from texts: whatever has the form of one, and whatever is stored in a Secret.
 
-use std::sync::LazyLock;
+use std::{ops::Range, sync::LazyLock};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use copepod_api::secret_mask::{MaskedValue, SecretMask};
@@ -70,16 +70,51 @@ impl Redactor {
     }
 
     pub fn redact(&self, text: &str) -> String {
-        // Forms come second, as they could cut a value in two.
-        let mut text = match &self.secrets {
-            Some(secrets) => secrets.replace(text, |_| REDACTED.to_owned()),
-            None => text.to_owned(),
-        };
-        for form in FORMS.iter() {
-            text = form.replace_all(&text, format!("${{1}}{REDACTED}")).into_owned();
+        // All searches read the original text. A replaced form could cut a value in two, and a replaced value could
+        // be what a form begins with, such as the name in `DB_PASSWORD=hunter2`.
+        let mut spans = form_spans(text);
+        if let Some(secrets) = &self.secrets {
+            spans.extend(value_spans(secrets, text));
         }
-        text
+        spans.sort_unstable_by_key(|span| span.start);
+
+        let mut redacted = String::new();
+        let mut done = 0;
+        for span in spans {
+            if span.start > done || redacted.is_empty() {
+                redacted.push_str(&text[done..span.start]);
+                redacted.push_str(REDACTED);
+            }
+            done = done.max(span.end);
+        }
+        redacted.push_str(&text[done..]);
+        redacted
     }
+}
+
+/// Returns where a text has the form of a credential, without the groups that are kept.
+fn form_spans(text: &str) -> Vec<Range<usize>> {
+    let matches = FORMS.iter().flat_map(|form| form.captures_iter(text));
+    matches.filter_map(|groups| Some(groups.get(1)?.end()..groups.get(0)?.end())).collect()
+}
+
+/// Returns where a text has values of Secrets: everywhere except in the pieces that the mask keeps.
+fn value_spans(secrets: &SecretMask, text: &str) -> Vec<Range<usize>> {
+    const GAP: &str = "\0";
+
+    let masked = secrets.replace(text, |_| GAP.to_owned());
+    let Some((earlier, last)) = masked.rsplit_once(GAP) else { return Vec::new() };
+
+    let mut pieces = earlier.split(GAP);
+    let mut start = pieces.next().map_or(0, str::len);
+    let mut spans = Vec::new();
+    for piece in pieces {
+        let Some(length) = text[start..].find(piece) else { break };
+        spans.push(start..start + length);
+        start += length + piece.len();
+    }
+    spans.push(start..text.len() - last.len());
+    spans
 }
 
 /// Whether an entry only describes a credential. Its value is a name, a word or a time that a report needs.
@@ -134,6 +169,23 @@ mod tests {
         let redactor = Redactor::of(&[json!({"data": {"users": encoded}})]).unwrap();
         for text in ["correcthorsebattery", "OPEN_SESAME", encoded.as_str()] {
             assert_eq!(redactor.redact(&format!("ada sent {text} twice")), "ada sent [redacted] twice");
+        }
+    }
+
+    #[test]
+    fn a_value_of_a_secret_and_a_form_do_not_hide_each_other() {
+        let key = |body: &str| format!("-----BEGIN EC PRIVATE KEY-----\n{body}\n-----END EC PRIVATE KEY-----");
+        let (stored_key, other_key) = (key("MHcCAQ"), key("b3RoZXI"));
+        for (stored, text, expected) in [
+            ("DB_PASSWORD=other\nPORT=80", "DB_PASSWORD=hunter2 failed", "[redacted]=[redacted] failed"),
+            ("password", "password=hunter2 password", "[redacted]=[redacted] [redacted]"),
+            ("postgres", "postgres://ada:hunter2@db", "[redacted]://[redacted]db"),
+            ("https://s3.example", "GET https://s3.example/b?sig=abc 403", "GET [redacted]/b?[redacted] 403"),
+            (stored_key.as_str(), other_key.as_str(), "[redacted]"),
+            ("open sesame", "token=open sesame failed", "token=[redacted] failed"),
+        ] {
+            let redactor = Redactor::of(&[json!({"data": {"a": STANDARD.encode(stored)}})]).unwrap();
+            assert_eq!(redactor.redact(text), expected);
         }
     }
 
