@@ -6,6 +6,7 @@
 //!
 //! Those answers would be lost if a firewall passed only one direction. So each round of copies begins with an echo
 //! request (`echo`), and copies go only to an address that has replied. Requests from both sides also open NATs.
+//! The datagram that began the round is copied when the reply arrives, because the relay may have lost it.
 //!
 //! A peer that stops answering, or is idle for so long that a NAT may forget it, goes back to the loopback address.
 //! Idle peers exchange nothing.
@@ -15,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use copepod_network::wireguard::WireguardPeerStats;
 
 pub const TICK: Duration = Duration::from_secs(1);
@@ -78,6 +80,8 @@ pub struct PeerPath {
     confirmed: Option<SocketAddr>,
     /// This round's echo request has got a reply.
     has_echo: bool,
+    /// The datagram that began this round.
+    first_datagram: Option<Bytes>,
 }
 
 impl PeerPath {
@@ -146,6 +150,7 @@ impl PeerPath {
         self.expects_answer = step != PathStep::Wait;
         if matches!(step, PathStep::Relay | PathStep::Reset) {
             (self.confirmed, self.has_echo) = (None, false);
+            self.first_datagram = None;
         }
         if step == PathStep::Reset {
             self.stats = WireguardPeerStats::default();
@@ -163,7 +168,7 @@ impl PeerPath {
     }
 
     /// Begins a round of copies if one is due, and returns whether it has. None is due while the peer is unheard.
-    pub fn begin_round(&mut self, now: Instant) -> bool {
+    pub fn begin_round(&mut self, datagram: &Bytes, now: Instant) -> bool {
         let pause = match self.copying {
             Some((began, pause)) if now < began + pause => return false,
             _ if self.unanswered >= PROBE_AT => return false,
@@ -171,6 +176,7 @@ impl PeerPath {
             None => COPY_PAUSE_MIN,
         };
         self.copying = Some((now, pause));
+        self.first_datagram = Some(datagram.clone());
         if !std::mem::take(&mut self.has_echo) {
             self.confirmed = None;
         }
@@ -185,6 +191,11 @@ impl PeerPath {
         self.confirmed = Some(from);
         self.copying = self.copying.map(|(_, pause)| (now, pause));
         true
+    }
+
+    /// Returns the datagram that began this round, once an echo has returned.
+    pub fn take_first_datagram(&mut self) -> Option<Bytes> {
+        if self.has_echo { self.first_datagram.take() } else { None }
     }
 
     /// Where a datagram for the relay is also sent directly.
@@ -272,9 +283,9 @@ mod tests {
     fn copies_become_rare_and_pause_while_the_peer_is_unheard() {
         let (mut path, start) = (PeerPath::default(), Instant::now());
         let copied: Vec<u64> =
-            (0..200).filter(|second| path.begin_round(start + Duration::from_secs(*second))).collect();
+            (0..200).filter(|second| path.begin_round(&Bytes::new(), start + Duration::from_secs(*second))).collect();
         assert_eq!(copied, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert!(!steps(true, "bss").1.begin_round(start));
+        assert!(!steps(true, "bss").1.begin_round(&Bytes::new(), start));
     }
 
     #[test]
@@ -286,7 +297,7 @@ mod tests {
             let mut copied = String::new();
             for echo in echoes.chars() {
                 now += COPY_PAUSE_MAX;
-                assert!(path.begin_round(now));
+                assert!(path.begin_round(&Bytes::new(), now));
                 if echo == 'e' {
                     path.record_echo(peer, now);
                 }
@@ -298,6 +309,22 @@ mod tests {
     }
 
     #[test]
+    fn the_first_handshake_is_copied_once_and_only_after_an_echo() {
+        let (mut path, now) = (PeerPath::default(), Instant::now());
+        let handshake = Bytes::from_static(b"handshake");
+        assert!(path.begin_round(&handshake, now));
+        assert!(!path.begin_round(&Bytes::from_static(b"later"), now));
+
+        // No echo returns through a firewall that passes only one direction.
+        assert_eq!(path.take_first_datagram(), None);
+        assert_eq!(path.copy_to(now), None);
+
+        assert!(path.record_echo(SocketAddr::from(([192, 0, 2, 1], 8473)), now));
+        assert_eq!(path.take_first_datagram(), Some(handshake));
+        assert_eq!(path.take_first_datagram(), None);
+    }
+
+    #[test]
     fn a_direct_path_that_has_failed_needs_a_new_echo() {
         let (mut path, now) = (steps(true, "b").1, Instant::now());
         assert!(path.record_echo(SocketAddr::from(([192, 0, 2, 1], 8473)), now));
@@ -306,7 +333,7 @@ mod tests {
         }
         path.tick(WireguardPeerStats { received: path.stats.received + 1, ..path.stats });
 
-        assert!(path.begin_round(now));
+        assert!(path.begin_round(&Bytes::new(), now));
         assert_eq!(path.copy_to(now), None);
     }
 }

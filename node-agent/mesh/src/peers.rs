@@ -168,7 +168,7 @@ impl Mesh {
         // This only queues the datagram, so the copies leave first.
         let is_relayed = self.relays.send(peer.server.as_deref(), &datagram) && !peer.is_absent;
         let now = Instant::now();
-        if peer.path.begin_round(now) {
+        if peer.path.begin_round(&datagram.data, now) {
             peer.addresses().for_each(|to| peer.echo.send(to));
         }
 
@@ -192,10 +192,16 @@ impl Mesh {
 
         let request = PathEcho { is_reply: false, ..echo };
         let Some(peer) = self.peers.values_mut().find(|peer| peer.echo == request) else { return };
-        // The traffic that began the round may have ended, so the probe provides a datagram to copy.
-        if peer.path.record_echo(from, Instant::now()) {
-            probe(self.range, peer);
+        if !peer.path.record_echo(from, Instant::now()) {
+            return;
         }
+
+        // Without a session, a probe causes no datagram, because WireGuard repeats a handshake only after 5 s.
+        if let Some(datagram) = peer.path.take_first_datagram() {
+            let _ = send_from_port(&datagram, from);
+        }
+        // If the relay has delivered that datagram, the peer ignores the copy. The probe provides a new one.
+        probe(self.range, peer);
     }
 
     /// Hands WireGuard what a server has relayed.
