@@ -384,9 +384,38 @@ fn add_inner_volumes(project: &mut Project, pod: &mut Pod, mount: &ServiceMount,
         }
 
         let target = format!("{}/{below}", text_at(&mount.fields, "mountPath"));
-        if list_at(&pod.container, "volumeMounts").iter().all(|other| text_at(other, "mountPath") != target) {
+        let is_free = list_at(&pod.container, "volumeMounts").iter().all(|other| text_at(other, "mountPath") != target);
+        if is_free && !is_hidden(project, pod, mount, &target, &inner.claim_name(project)) {
             add_volume(project, pod, mount.at, &inner, json!({"mountPath": target, "readOnly": true}))?;
         }
     }
     Ok(())
+}
+
+/// Returns whether a tmpfs within a copy covers the target of a PVC, which would only tie the pod to its node. A running
+/// pod keeps the PVC until it is replaced anyway.
+fn is_hidden(project: &Project, pod: &Pod, copy: &ServiceMount, target: &str, claim: &str) -> bool {
+    let container = text_at(&pod.container, "name");
+    let Some(service) = project.services.iter().find(|it| dns_label(&it.key) == container) else { return false };
+
+    let top = text_at(&copy.fields, "mountPath");
+    let mut covering = mounts::tmpfs_targets(service);
+    covering.retain(|tmpfs| Path::new(tmpfs).starts_with(top) && Path::new(target).starts_with(tmpfs));
+    if covering.is_empty() {
+        return false;
+    }
+
+    // A tmpfs at the target replaces the mount, so only the volume's position shows that the copy has added it.
+    let is_replaced = covering.iter().any(|tmpfs| Path::new(tmpfs) == Path::new(target));
+    let position = list_at(&pod.spec, "volumes").len();
+    let is_running = replacement::kept_templates(project, service).into_iter().any(|template| {
+        if is_replaced {
+            return list_at(template, "spec.volumes").get(position).is_some_and(|it| text_at(it, "name") == claim);
+        }
+
+        let own = list_at(template, "spec.containers").iter().filter(|it| text_at(it, "name") == container);
+        let mut running = own.flat_map(|it| list_at(it, "volumeMounts"));
+        running.any(|it| text_at(it, "name") == claim && text_at(it, "mountPath") == target)
+    });
+    !is_running
 }

@@ -56,6 +56,20 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod, service: &'a Yam
     Ok(())
 }
 
+/// Returns the targets of a service's tmpfs mounts, in either syntax. Mistakes are reported when each mount is added.
+pub(super) fn tmpfs_targets(service: &YamlNode) -> Vec<String> {
+    let mut targets = Vec::new();
+    for text in service.texts("tmpfs").unwrap_or_default() {
+        targets.extend(text.split(':').next().map(str::to_owned));
+    }
+    for mount in service.items("volumes").unwrap_or_default().iter().filter_map(|item| parse(item).ok()) {
+        if mount.kind == "tmpfs" {
+            targets.extend(mount.fields["mountPath"].as_str().map(str::to_owned));
+        }
+    }
+    targets
+}
+
 fn parse(at: &YamlNode) -> Checked<ServiceMount<'_>> {
     if at.is_map() {
         let kind =

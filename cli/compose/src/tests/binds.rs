@@ -378,6 +378,49 @@ fn a_service_must_hide_or_specify_the_ignored_paths_of_others() {
     }
 }
 
+/// Returns the pod template of `web`.
+fn web_template(project: &ConvertedProject) -> Value {
+    let web = objects(project).into_iter().find(|it| it["kind"] == "Deployment" && it["metadata"]["name"] == "web");
+    web.unwrap()["spec"]["template"].clone()
+}
+
+fn web_has_claim(project: &ConvertedProject) -> bool {
+    web_template(project)["spec"]["volumes"].to_string().contains("persistentVolumeClaim")
+}
+
+#[test]
+fn a_copy_gets_no_claim_that_a_tmpfs_covers() {
+    for (web, expected) in [
+        ("volumes: ['.:/srv/www:ro'], tmpfs: [/srv/www/data/db]", false),
+        ("volumes: ['.:/srv/www:ro'], tmpfs: '/srv/www/data/:size=1m'", false),
+        ("volumes: ['.:/srv/www:ro', {type: tmpfs, target: /srv/www/data/db}]", false),
+        ("volumes: ['.:/srv/www:ro'], tmpfs: [/srv, /srv/www/dat, /srv/www/data/db/tmp]", true),
+    ] {
+        let project = try_pair(&[], web, "./data/db:/db", "index=tracked").unwrap();
+        assert_eq!(web_has_claim(&project), expected, "{web}");
+
+        let again = try_pair(&objects(&project), web, "./data/db:/db", "index=tracked").unwrap();
+        assert_eq!(web_template(&again), web_template(&project), "{web}");
+    }
+}
+
+#[test]
+fn a_running_pod_keeps_a_covered_claim_until_it_is_replaced() {
+    let pair = |live: &[Value], web: &str| try_pair(live, web, "./data:/db", "index=tracked").unwrap();
+
+    // With its tmpfs moved over the PVC, this is a template that declares the PVC without mounting it.
+    let mut live = objects(&pair(&[], "volumes: ['.:/www:ro'], tmpfs: [/other]"));
+    let web = live.iter_mut().find(|it| it["kind"] == "Deployment" && it["metadata"]["name"] == "web").unwrap();
+    let mounts = web["spec"]["template"]["spec"]["containers"][0]["volumeMounts"].as_array_mut().unwrap();
+    mounts.retain(|mount| mount["mountPath"] != "/www/data");
+    mounts.iter_mut().find(|mount| mount["mountPath"] == "/other").unwrap()["mountPath"] = json!("/www/data");
+    let running = web["spec"]["template"].clone();
+
+    let keys = "volumes: ['.:/www:ro'], tmpfs: [/www/data]";
+    assert_eq!(web_template(&pair(&live, keys)), running);
+    assert!(!web_has_claim(&pair(&live, &format!("{keys}, tty: true"))));
+}
+
 #[test]
 fn a_running_service_keeps_the_ignored_paths_of_others_with_a_warning() {
     let (web, db) = ("volumes: ['.:/www']", "./key:/k:ro");
