@@ -105,6 +105,19 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, mount: ServiceMount) -> 
     Ok(())
 }
 
+/// Returns whether a service that mounts a directory above a path gets that path. A copy reaches only the services that
+/// mount it, whereas a PVC also shows through the directory.
+pub(super) fn reaches<'a>(project: &Project<'a>, inner: &ProjectBind<'a>, service: &str) -> bool {
+    let mut owners = vec![service.to_owned()];
+    if let Some(node) = project.services.iter().find(|it| dns_label(&it.key) == service) {
+        for from in node.texts("volumes_from").unwrap_or_default() {
+            owners.extend(from.split(':').next().map(dns_label));
+        }
+    }
+
+    inner.mounts.iter().any(|(owner, _)| owners.contains(owner)) || !matches!(inner.storage(project), BindStorage::Copy)
+}
+
 pub(super) fn of_node(project: &mut Project, at: &YamlNode, path: &Path) -> Value {
     let shown = with_slashes(path);
     if path.ends_with("docker.sock") || path.ends_with("podman.sock") {
@@ -295,9 +308,10 @@ fn note_ignored_files(project: &mut Project, pod: &Pod, mount: &ServiceMount, bi
         return false;
     }
 
-    let left_out = files::left_out(project, &bind.path);
+    let services = [text_at(&pod.container, "name")];
+    let left_out = files::left_out(project, &bind.path, &services);
     let mut ignored = running_paths(project, bind);
-    ignored.retain(|path| !files::has_own_mount(project, &bind.path, path) && is_below_any(path, &left_out));
+    ignored.retain(|path| !files::has_own_mount(project, &bind.path, path, &services) && is_below_any(path, &left_out));
 
     let Some(files) = removed_files(pod, mount, &ignored) else { return false };
     project.steps.removed_files.push(RemovedFiles { is_ignored: true, ..files });

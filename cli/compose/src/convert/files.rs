@@ -18,7 +18,7 @@ use copepod_api::{
 use serde_json::{Value, json};
 use sha2::Digest;
 
-use super::{Pod, Project, dns_label, is_external, list, mounts, push, replacement, short_hash};
+use super::{Pod, Project, binds, dns_label, is_external, list, mounts, push, replacement, short_hash};
 use crate::{Checked, CopiedLocalFile, OBJECT_BYTES_MAX, ProjectFile, env_file_key, tree::YamlNode, with_slashes};
 
 /// The name of a single file in its volume.
@@ -59,14 +59,18 @@ impl CopiedFiles {
     }
 }
 
-/// Records what an upload of a directory leaves out. A path that has a mount of its own is judged by that mount.
+/// Records what an upload of a directory leaves out, unless all of its services get that through another mount.
 pub(super) fn note_left_out(project: &mut Project, directory: &Path) {
-    for name in left_out(project, directory) {
+    let outer = project.binds.iter().filter(|bind| bind.path == directory);
+    let services = Vec::from_iter(outer.flat_map(|bind| &bind.mounts).map(|(service, _)| service.as_str()));
+    let names = left_out(project, directory, &services);
+
+    for name in names {
         let path = directory.join(name);
         let mut shown = env_file_key(&project.model.directory, &path);
 
         let inner = project.binds.iter().filter(|bind| bind.withheld.is_none() && bind.path.starts_with(&path));
-        let exceptions = Vec::from_iter(inner.map(|bind| bind.key.as_str()));
+        let exceptions = Vec::from_iter(inner.filter(|bind| bind.path != path).map(|bind| bind.key.as_str()));
         if !exceptions.is_empty() {
             shown = format!("{shown} (except {})", exceptions.join(", "));
         }
@@ -74,18 +78,19 @@ pub(super) fn note_left_out(project: &mut Project, directory: &Path) {
     }
 }
 
-/// Returns the relative paths that an upload of a directory leaves out, and that no mount within it covers.
-pub(super) fn left_out(project: &Project, directory: &Path) -> Vec<String> {
+/// Returns the relative paths that an upload of a directory leaves out, and that no mount within it gives these services.
+pub(super) fn left_out(project: &Project, directory: &Path, services: &[&str]) -> Vec<String> {
     let mut names = project.host.left_out(directory);
-    names.retain(|name| !has_own_mount(project, directory, name));
+    names.retain(|name| !has_own_mount(project, directory, name, services));
     names
 }
 
-/// Returns whether a path in a directory is at or below another bind mount within that directory.
-pub(super) fn has_own_mount(project: &Project, directory: &Path, name: &str) -> bool {
+/// Returns whether a path in a directory is at or below other bind mounts within it, which reach all of these services.
+pub(super) fn has_own_mount(project: &Project, directory: &Path, name: &str, services: &[&str]) -> bool {
     let path = directory.join(name);
-    let mut mounted = project.binds.iter().map(|bind| bind.path.as_path());
-    mounted.any(|inner| inner != directory && inner.starts_with(directory) && path.starts_with(inner))
+    let within = project.binds.iter().filter(|inner| inner.path != directory && inner.path.starts_with(directory));
+    let own = Vec::from_iter(within.filter(|inner| path.starts_with(&inner.path)));
+    !own.is_empty() && services.iter().all(|service| own.iter().any(|inner| binds::reaches(project, inner, service)))
 }
 
 /// Returns whether nodes turn the pod's copies into plain files. A service that runs without that gets it when its pod

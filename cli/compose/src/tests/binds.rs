@@ -439,6 +439,28 @@ fn the_list_of_what_is_left_out_has_its_exceptions() {
 }
 
 #[test]
+fn an_ignored_file_is_listed_if_a_service_above_it_does_not_mount_it() {
+    for (web, expected) in [
+        ("volumes: ['.:/app']", "key"),
+        ("volumes: ['.:/app', './key:/app/key:ro']", ""),
+        ("volumes: ['.:/app'], volumes_from: [db]", ""),
+        ("tty: true", ""),
+    ] {
+        let project = try_pair(&[], web, "'.:/app', './key:/app/key:ro'", "index=tracked key=ignored").unwrap();
+        assert_eq!(Vec::from_iter(project.steps.left_out).join(" "), expected, "{web}");
+    }
+}
+
+#[test]
+fn a_running_copy_loses_an_ignored_file_that_only_another_service_mounts() {
+    let web = "volumes: ['./a:/a:ro']";
+    let live = objects(&try_pair(&[], web, "./a:/a:ro", "a/b=tracked a/c=new").unwrap());
+
+    let steps = try_pair(&live, web, "./a:/a:ro, ./a/c:/a/c:ro", "a/b=tracked a/c=ignored").unwrap().steps;
+    assert_eq!(Vec::from_iter(steps.removed_files.iter().map(|it| (&*it.service, &*it.summary))), [("web", "c")]);
+}
+
+#[test]
 fn each_copied_file_is_compared_with_the_running_one() {
     let keys = "volumes: [./a:/a:ro], secrets: [key]";
     let live = objects(&try_apply(&[], keys, "a/b=one a/c=one key=one").unwrap());
