@@ -6,7 +6,7 @@
 //! The beginning of a value is not searched for. Whoever can make a program log a text could then find out the value
 //! letter by letter. Callers therefore mask a text before they truncate it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -150,11 +150,11 @@ impl SecretMask {
 
     /// Replaces each value with `${NAME}`.
     pub fn apply(&self, text: &str) -> String {
-        self.replace(text, |name| format!("${{{name}}}"))
+        replace_spans(text, self.spans(text), |name| format!("${{{name}}}"))
     }
 
-    /// Replaces each value with what `replacement` returns for its name. Values that overlap are replaced together.
-    pub fn replace(&self, text: &str, replacement: impl Fn(&str) -> String) -> String {
+    /// Returns where a text has values, with the name of each.
+    pub fn spans(&self, text: &str) -> Vec<(Range<usize>, &str)> {
         let mut spans = Vec::new();
         for found in self.searcher.iter().flat_map(|searcher| searcher.find_overlapping_iter(text)) {
             let (spelling, name) = &self.spellings[found.pattern().as_usize()];
@@ -165,21 +165,26 @@ impl SecretMask {
                 }
                 end += text[end..].find(char::is_whitespace).unwrap_or(text.len() - end);
             }
-            spans.push((found.start(), end, name));
+            spans.push((found.start()..end, name.as_str()));
         }
-        spans.sort_unstable_by_key(|&(start, end, _)| (start, std::cmp::Reverse(end)));
-
-        let mut masked = String::new();
-        let mut done = 0;
-        for (start, end, name) in spans {
-            if start >= done {
-                masked.push_str(&text[done..start]);
-                masked.push_str(&replacement(name));
-            }
-            done = done.max(end);
-        }
-        masked + &text[done..]
+        spans
     }
+}
+
+/// Replaces each span with what `replacement` returns for its name. Spans that overlap are replaced together.
+pub fn replace_spans(text: &str, mut spans: Vec<(Range<usize>, &str)>, replacement: impl Fn(&str) -> String) -> String {
+    spans.sort_unstable_by_key(|(span, _)| (span.start, std::cmp::Reverse(span.end)));
+
+    let mut masked = String::new();
+    let mut done = 0;
+    for (span, name) in spans {
+        if span.start >= done {
+            masked.push_str(&text[done..span.start]);
+            masked.push_str(&replacement(name));
+        }
+        done = done.max(span.end);
+    }
+    masked + &text[done..]
 }
 
 fn pattern(spelling: &str) -> &str {

@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::LazyLock};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use copepod_api::secret_mask::{MaskedValue, SecretMask};
+use copepod_api::secret_mask::{MaskedValue, SecretMask, replace_spans};
 use copepod_identity::JoinTokens;
 use regex::Regex;
 use serde_json::Value;
@@ -72,23 +72,11 @@ impl Redactor {
     pub fn redact(&self, text: &str) -> String {
         // All searches read the original text. A replaced form could cut a value in two, and a replaced value could
         // be what a form begins with, such as the name in `DB_PASSWORD=hunter2`.
-        let mut spans = form_spans(text);
+        let mut spans = Vec::from_iter(form_spans(text).into_iter().map(|span| (span, "")));
         if let Some(secrets) = &self.secrets {
-            spans.extend(value_spans(secrets, text));
+            spans.extend(secrets.spans(text));
         }
-        spans.sort_unstable_by_key(|span| span.start);
-
-        let mut redacted = String::new();
-        let mut done = 0;
-        for span in spans {
-            if span.start > done || redacted.is_empty() {
-                redacted.push_str(&text[done..span.start]);
-                redacted.push_str(REDACTED);
-            }
-            done = done.max(span.end);
-        }
-        redacted.push_str(&text[done..]);
-        redacted
+        replace_spans(text, spans, |_| REDACTED.to_owned())
     }
 }
 
@@ -96,25 +84,6 @@ impl Redactor {
 fn form_spans(text: &str) -> Vec<Range<usize>> {
     let matches = FORMS.iter().flat_map(|form| form.captures_iter(text));
     matches.filter_map(|groups| Some(groups.get(1)?.end()..groups.get(0)?.end())).collect()
-}
-
-/// Returns where a text has values of Secrets: everywhere except in the pieces that the mask keeps.
-fn value_spans(secrets: &SecretMask, text: &str) -> Vec<Range<usize>> {
-    const GAP: &str = "\0";
-
-    let masked = secrets.replace(text, |_| GAP.to_owned());
-    let Some((earlier, last)) = masked.rsplit_once(GAP) else { return Vec::new() };
-
-    let mut pieces = earlier.split(GAP);
-    let mut start = pieces.next().map_or(0, str::len);
-    let mut spans = Vec::new();
-    for piece in pieces {
-        let Some(length) = text[start..].find(piece) else { break };
-        spans.push(start..start + length);
-        start += length + piece.len();
-    }
-    spans.push(start..text.len() - last.len());
-    spans
 }
 
 /// Whether an entry only describes a credential. Its value is a name, a word or a time that a report needs.
