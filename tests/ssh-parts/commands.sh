@@ -224,8 +224,8 @@ runs user invite grace -n team
 runs login "$(grep -o 'copepod\.[^ ]*' said | head -n 1)" --kubeconfig grace.kubeconfig
 runs get configmap/colours -n team --kubeconfig grace.kubeconfig
 runs user list
-runs user resume --all
 has_said grace
+runs user resume --all
 runs user remove grace
 runs revoke --user oidc:lin@example.org
 runs keys list
