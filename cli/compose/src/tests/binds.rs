@@ -414,13 +414,13 @@ fn a_running_pod_keeps_a_covered_claim_until_it_is_replaced() {
     let mounts = web["spec"]["template"]["spec"]["containers"][0]["volumeMounts"].as_array_mut().unwrap();
     mounts.retain(|mount| mount["mountPath"] != "/www/data");
     mounts.iter_mut().find(|mount| mount["mountPath"] == "/other").unwrap()["mountPath"] = json!("/www/data");
-    let edited = web["spec"]["template"]["spec"].clone();
 
-    // The edit has outdated the template's hash. Under another name, it is converted again without being compared.
+    // The template's hash and tracked files are still those of a mounted PVC. Under another name, it is converted
+    // again without being compared.
     web["metadata"]["name"] = json!("other");
     let keys = "volumes: ['.:/www:ro'], tmpfs: [/www/data]";
     let running = pair(&live, keys);
-    assert_eq!(web_template(&running)["spec"], edited);
+    assert!(web_has_claim(&running));
 
     let live = objects(&running);
     assert_eq!(web_template(&pair(&live, keys)), web_template(&running));
