@@ -22,11 +22,8 @@ def published_port(project: Project) -> None:
 def port_without_an_address(project: Project) -> None:
     project.deploy("""
         services:
-          app:
-            image: BOX
-            ports:
-              - {target: 8000, published: 8205, mode: host}
-              - {target: 8000, published: 8206, mode: host, host_ip: 0.0.0.0}
+          private: {image: BOX, ports: [{target: 8000, published: 8205, mode: host}]}
+          public: {image: BOX, ports: [{target: 8000, published: 8206, mode: host, host_ip: 0.0.0.0}]}
     """)
     _observe_address(project, "127.0.0.1:8205", "hello")
 

@@ -62,7 +62,7 @@ def same_names_in_two_projects(project: Project) -> None:
 
     address = wiki.do("db", "ip -4 address show eth0 | awk '/inet/ {print $2}'").partition("/")[0]
     reached = project.do("app", f"can timeout 5 wget -qO- {address}:8000")
-    project.observe("the other db answers", reached, Intentional("no", "yes", "other projects can reach its pods"))
+    project.observe("the other db answers", reached, "no")
 
     wiki.down()
     project.sees("app", "ask db", "blog")
