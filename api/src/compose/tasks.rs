@@ -9,6 +9,7 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use crate::pod::status;
+pub use crate::pod::status::STOPPED;
 
 /// The annotation of a pod with the `ServiceRestart` of each container: `web=always,seed=on-failure:3`.
 pub const RESTART_ANNOTATION: &str = "compose.copepod.io/restart";
@@ -18,9 +19,6 @@ pub const FINISHED_PODS_ANNOTATION: &str = "compose.copepod.io/finished-pods";
 
 /// The annotation of a pod that may crash for a while, because another service may still be initializing its data.
 pub const FIRST_START_ANNOTATION: &str = "compose.copepod.io/first-start";
-
-/// The reason of an exit that the agent or a shutdown caused. A database exits with 0 then, but has not finished.
-pub const STOPPED: &str = "Stopped";
 
 /// The waiting reason of a container that has failed, and has no retries left.
 pub const RESTART_LIMIT_REACHED: &str = "RestartLimitReached";

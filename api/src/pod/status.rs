@@ -7,6 +7,19 @@ use crate::Timestamp;
 /// The reason of a container that ended with its machine, so that nobody saw it exit.
 pub const ENDED_WITH_MACHINE: &str = "ContainerStatusUnknown";
 
+/// The reason of an exit that the agent or a shutdown caused. A database exits with 0 then, but has not finished.
+pub const STOPPED: &str = "Stopped";
+
+/// Returns whether a container ended with its machine, so that its exit code is made up. `Unknown` is from CRI runtimes.
+pub fn has_ended_with_machine(end: &ContainerStateTerminated) -> bool {
+    matches!(end.reason.as_deref(), Some(ENDED_WITH_MACHINE | "Unknown"))
+}
+
+/// Returns whether an exit says nothing about the container's health. A kill for memory or a failed probe does.
+pub fn is_interruption(end: &ContainerStateTerminated) -> bool {
+    has_ended_with_machine(end) || end.reason.as_deref() == Some(STOPPED)
+}
+
 pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == type_)
 }

@@ -33,14 +33,13 @@ use crate::{
 };
 
 /// The symptoms of an application that is interrupted.
-const OF_INTERRUPTIONS: [AlertRule; 7] = [
+const OF_INTERRUPTIONS: [AlertRule; 6] = [
     AlertRule::POD_PENDING,
     AlertRule::POD_NOT_READY,
     AlertRule::CRASH_LOOP,
     REPLICAS_NOT_READY,
     AlertRule::SITE_DOWN,
     AlertRule::SITE_FAILING,
-    AlertRule::GATEWAY_ERRORS,
 ];
 
 /// A pod without a probe is ready before it serves, so others may crash for this long afterwards.
@@ -118,7 +117,7 @@ impl<'a> PlannedWork<'a> {
 
     /// Returns the node whose maintenance explains a symptom of a workload or a route.
     pub fn interrupting_node(&self, rule: AlertRule, key: &Key) -> Option<&'a str> {
-        if !OF_INTERRUPTIONS.contains(&rule) {
+        if OF_INTERRUPTIONS.iter().all(|known| known.name != rule.name) {
             return None;
         }
         if let Some(node) = self.displaced.get(key).filter(|_| rule == AlertRule::POD_PENDING) {
@@ -228,8 +227,7 @@ impl<'a> PlannedWork<'a> {
 fn start_of_crashed_run(pod: &Object) -> Option<Timestamp> {
     let pod: Pod = pod.decoded().ok()?;
     let ends = status::all_containers(&pod).flat_map(|it| [status::terminated(it), status::last_terminated(it)]);
-    let crashes =
-        ends.flatten().filter(|end| end.exit_code != 0 && end.reason.as_deref() != Some(status::ENDED_WITH_MACHINE));
+    let crashes = ends.flatten().filter(|end| end.exit_code != 0 && !status::is_interruption(end));
     crashes.filter_map(|end| Some(end.started_at.as_ref()?.0)).max()
 }
 

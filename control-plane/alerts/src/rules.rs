@@ -266,7 +266,7 @@ fn pod_rules(
 /// A container has left its crash loop when it has run twice as long as the last time, and ten seconds more.
 fn is_crash_looping(container: &ContainerStatus, now: Timestamp) -> bool {
     let last_run = status::last_terminated(container)
-        .filter(|end| end.reason.as_deref() != Some(status::ENDED_WITH_MACHINE))
+        .filter(|end| !status::is_interruption(end))
         .and_then(|end| Some(end.finished_at.as_ref()?.0.duration_since(end.started_at.as_ref()?.0)));
     let is_early = |last_run: SignedDuration| match status::running_since(container) {
         Some(start) => now.duration_since(start).as_secs().abs() < 2 * last_run.as_secs() + 10,

@@ -287,6 +287,11 @@ impl PodEvidence<'_> {
                 format!("ended when node {} restarted", self.node()),
                 "if nobody restarted that machine, read its system log".to_owned(),
             ),
+            (status::STOPPED, ..) => (
+                Cause::Exited,
+                format!("was stopped by node {}, for a shutdown or a change of the pod", self.node()),
+                "if nobody shut that machine down, read its system log".to_owned(),
+            ),
             (_, Some(probe), 0 | 137 | 143) => (
                 Cause::LivenessProbeFailed,
                 format!("killed after a failed probe: {probe}"),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Key, NodeReadiness, Object, PodPhase, Resource,
+    pod::status::{ENDED_WITH_MACHINE, STOPPED},
     rebalancing::RebalancingMove,
     reboots::RollingReboot,
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, STATEFUL_SETS},
@@ -133,6 +134,8 @@ fn of_pod(before: &Arc<Object>, after: &Arc<Object>) -> Option<String> {
             messages.push(match end["reason"].as_str() {
                 Some("OOMKilled") => format!("container {} ran out of memory (OOMKilled)", text(name)),
                 Some("StartError" | "ContainerCannotRun") => format!("container {} failed to start", text(name)),
+                Some(ENDED_WITH_MACHINE) => format!("container {} ended with its machine", text(name)),
+                Some(STOPPED) => format!("container {} was stopped by its node", text(name)),
                 _ => format!("container {} exited with code {}", text(name), end["exitCode"]),
             });
         }

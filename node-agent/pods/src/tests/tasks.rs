@@ -1,6 +1,6 @@
 //! Compose services that finish, fail, or are stopped.
 
-use copepod_api::compose::tasks::RESTART_ANNOTATION;
+use copepod_api::{compose::tasks::RESTART_ANNOTATION, pod::status};
 use serde_json::{Value, json};
 
 use super::life::{Life, one, story};
@@ -23,6 +23,30 @@ fn the_exit_code_and_restart_decide_whether_a_service_runs_again() {
         ("on-failure:x", 0, "0.0s start a 1\nRunning Ready a=Running<0(1)"),
     ] {
         story(&mut started(one(), restart), &format!("a exits {code}\nuntil 2s\nstatus"), expected);
+    }
+}
+
+#[test]
+fn only_an_exit_that_the_node_ordered_is_reported_as_stopped() {
+    let probed =
+        || json!({"containers": [{"name": "a", "image": "x:1", "livenessProbe": {"exec": {"command": ["x"]}}}]});
+    let once = json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "x:1"}]});
+
+    for (spec, restart, events, is_interruption) in [
+        (one(), "always", "machine ends\na exits 0", true),
+        (one(), "always", "machine ends\na exits 143", true),
+        (one(), "always", "a image y:1\nuntil 2s", true),
+        (one(), "always", "a exits 0", false),
+        (once, "always", "machine ends\na exits 143", false),
+        (probed(), "always", "a Liveness fails\nuntil 35s", false),
+        (probed(), "on-failure", "a Liveness fails\nuntil 35s", false),
+    ] {
+        let mut life = started(spec, restart);
+        life.tell(events);
+
+        let container = life.status().container_statuses.unwrap().remove(0);
+        let end = status::terminated(&container).or(status::last_terminated(&container)).unwrap();
+        assert_eq!(status::is_interruption(end), is_interruption, "{restart}, {events}: {end:?}");
     }
 }
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     CollectMap, Timestamp,
-    compose::tasks::STOPPED,
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     pod::status,
     resource::PODS,
@@ -69,11 +68,6 @@ impl CrashRecord {
     }
 }
 
-/// Returns whether a container was lost, for example in a reboot. Its exit code is then not its own.
-pub(super) fn is_lost(end: &ContainerStateTerminated) -> bool {
-    end.reason.as_deref().is_some_and(|reason| reason.ends_with("Unknown") || reason == STOPPED)
-}
-
 /// Returns the number and the end of each run that a status reports as crashed.
 fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = (i32, &ContainerStateTerminated)> {
     // While a container waits for its restart, `lastState` describes the current run.
@@ -81,7 +75,9 @@ fn crashed_runs(container: &ContainerStatus) -> impl Iterator<Item = (i32, &Cont
     let last = if status::waiting(container).is_some() { current } else { current.saturating_sub(1) };
 
     let ends = [(current, status::terminated(container)), (last, status::last_terminated(container))];
-    ends.into_iter().filter_map(|(run, end)| Some((run, end?))).filter(|(_, end)| end.exit_code != 0 && !is_lost(end))
+    ends.into_iter()
+        .filter_map(|(run, end)| Some((run, end?)))
+        .filter(|(_, end)| end.exit_code != 0 && !status::is_interruption(end))
 }
 
 #[cfg(test)]

@@ -346,6 +346,9 @@ fn failed_container(pod: &Pod) -> Option<(&str, String)> {
         let how = match end.reason.as_deref() {
             Some("OOMKilled") => "ran out of memory".to_owned(),
             Some("StartError") => format!("failed to start: {}", end.message.as_deref().unwrap_or_default()),
+            _ if status::has_ended_with_machine(end) => {
+                "was interrupted when its machine restarted or lost power".to_owned()
+            }
             _ => format!("exited with code {}", end.exit_code),
         };
         Some((container.name.as_str(), how))

@@ -14,11 +14,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::{
-    planned_outages::PlannedOutage,
-    pods, time,
-    workloads::deployment::crashes::{CrashRecord, is_lost},
-};
+use crate::{planned_outages::PlannedOutage, pods, time, workloads::deployment::crashes::CrashRecord};
 
 /// How long a pod may lack an image, a Secret or a key. Tools write one object after the other.
 const MISSING_SECONDS: i64 = 10;
@@ -131,7 +127,7 @@ impl PodInspection<'_> {
             end.exit_code == KILLED && end.reason.as_deref() != Some("OOMKilled") && container.restart_count < 3
         };
         let is_own = |end: &ContainerStateTerminated| {
-            !is_lost(end) && !is_killed(end) && !self.outage.explains_exit(end, self.now)
+            !status::is_interruption(end) && !is_killed(end) && !self.outage.explains_exit(end, self.now)
         };
         let end = ends(container).into_iter().find(|end| is_own(end) && (end.exit_code != 0 || !is_init))?;
         Some(match end.reason.as_deref() {
