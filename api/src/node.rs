@@ -1,6 +1,7 @@
 //! What nodes may set on their own objects, and the resource usage of nodes and pods.
 
 pub mod cloud_provider;
+pub mod failing_disk;
 pub mod machine_checks;
 pub mod mesh;
 pub mod ports;

@@ -1,12 +1,14 @@
 //! What an object says of itself: the conditions in its status that are not as they should be.
 
+pub use copepod_api::node::failing_disk::DISK_FAILING;
 use copepod_api::{
     ClusterLevel, Object,
-    backups::{NOT_CONNECTED_SINCE_RESTORE, OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION},
+    backups::{NOT_CONNECTED_SINCE_RESTORE, OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION, S3_SCHEME},
     json::{list_at, text_at},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolume},
     node::{
         cloud_provider::UNINITIALIZED_TAINT,
+        failing_disk,
         machine_checks::{CIDR_OVERLAP, PODS_CANNOT_START, TRIAL_FAILED},
     },
     rollouts::{
@@ -64,9 +66,6 @@ pub const PODS_UNREACHABLE: [&str; 2] = [ROUTES_BROKEN, PEERS_UNREACHABLE];
 
 /// The reason of a node's `NetworkUnavailable` while its machine's name servers are down. The status is `Unknown` too.
 pub const NAME_SERVERS_DOWN: &str = "NameServersDown";
-
-/// The reason of a node's `DiskPressure` if its disk returns errors, however much space it has.
-pub const DISK_FAILING: &str = "DiskFailing";
 
 /// The reason of a node's `AssignmentsNotApplied` while its agent is refused for its version.
 pub const AGENT_REFUSED: &str = "AgentVersionRefused";
@@ -142,12 +141,14 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             finding.cures.extend(refused_version_cure(object, inquiry.view.level()));
         }
         if kind == "Node" && reason == DISK_FAILING {
-            let replace = "replace the machine or its disk, and see its kernel log for details";
-            finding.cures.extend([replace.to_owned(), lost_node_cure(inquiry, &name)]);
+            finding.cures.push(failing_disk::advice(&name, &giving_up(inquiry, &name)));
         }
         finding.cures.extend((!cure.is_empty()).then(|| cure.replace("NAME", &name)));
+        if type_ == "BackedUp" && text_at(&value, "spec.destination").starts_with(S3_SCHEME) {
+            finding.cures.push(new_credentials_cure(&name));
+        }
         if cause == Cause::NodeNotReady && reason != TRIAL_FAILED {
-            let if_lost = lost_node_cure(inquiry, &name);
+            let if_lost = lost_node_cure(inquiry, &name, status);
             match crate::reboots::advice(inquiry, &name, &if_lost) {
                 Some(advice) => finding.cures = vec![advice],
                 None => finding.cures.push(if_lost),
@@ -176,18 +177,33 @@ fn add_failing_address(view: &View, node: &Object, finding: &mut Finding) {
     finding.cures.push(format!("if DNS records point to {addresses}, change them to another node"));
 }
 
-/// For a node that is down.
-fn lost_node_cure(inquiry: &Inquiry<'_>, node: &str) -> String {
+/// For a node that is not Ready. While it still reports that, its volumes cannot be promoted.
+fn lost_node_cure(inquiry: &Inquiry<'_>, node: &str, readiness: &str) -> String {
+    let condition = match readiness {
+        "False" => "if it cannot be repaired, switch it off, and",
+        _ => "if it is gone for good,",
+    };
+    format!("{condition} {}", giving_up(inquiry, node))
+}
+
+/// Returns what to run to continue without a node that is off.
+fn giving_up(inquiry: &Inquiry<'_>, node: &str) -> String {
     let is_on_node = |volume: &PersistentVolume| VolumeRecord::of(volume).is_some_and(|record| record.node == node);
     let delete = format!("`copepod delete node {node}`");
     if inquiry.view.list::<PersistentVolume>(None).any(|it| is_on_node(&it)) {
         let commands = restores::lost_node_commands(inquiry, node, &format!("node/{node}"));
-        format!(
-            "if it is gone for good, run {commands} to continue with its local volumes, or {delete} to continue without"
-        )
+        format!("run {commands} to continue with its local volumes, or {delete} to continue without")
     } else {
-        format!("if it is gone for good, run {delete}")
+        format!("run {delete}")
     }
+}
+
+/// Notifications must not contain the destination, so it is left for the reader to fill in.
+fn new_credentials_cure(schedule: &str) -> String {
+    format!(
+        "the schedule uses its stored S3 keys: to replace them, export the new ones and run `copepod backup schedule \
+         {schedule} DESTINATION`, with the destination from `copepod describe backupschedule {schedule}`"
+    )
 }
 
 /// For a node that has missed an upgrade.
@@ -284,9 +300,10 @@ fn classify(object: &Object, (kind, type_, reason): (&str, &str, &str)) -> (Caus
         }
         ("BackupSchedule", _, "Suspended") => (Cause::Suspended, "run `copepod backup resume NAME`"),
         ("BackupSchedule", OFF_MACHINE_CONDITION | REPOSITORY_DAMAGED_CONDITION, _) => (Cause::Condition, ""),
-        ("BackupSchedule", ..) => {
-            (Cause::Condition, "fix what the message names; the next scheduled backup tries again")
-        }
+        ("BackupSchedule", ..) => (
+            Cause::Condition,
+            "fix what the message reports; if you do not want to wait for the next backup, run `copepod backup run NAME`",
+        ),
         _ => (Cause::Condition, ""),
     }
 }

@@ -3,6 +3,7 @@
 use copepod_api::{
     Key, NodeReadiness, TypedObject,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
+    node::failing_disk,
     persistent_volumes,
     resource::NODES,
     volume_copies::VolumeRecord,
@@ -28,6 +29,12 @@ pub fn check_reporting(view: &View, node: &str) -> Result<(), OperationError> {
     }
     let state = if view.object(&node_key(node)).is_some() { "is not reporting" } else { "does not exist" };
     Err(OperationError::Unavailable(format!("node {node} {state}")))
+}
+
+/// Returns what to do instead of moving the volumes of a node, if its disk is failing.
+pub fn failing_disk_advice(view: &View, node: &str) -> Option<String> {
+    let advice = failing_disk::advice_for(view.object(&node_key(node))?)?;
+    Some(format!("the disk of {node} is failing: {advice}"))
 }
 
 pub fn bound_claim(view: &View, volume: &PersistentVolume) -> Option<TypedObject<PersistentVolumeClaim>> {

@@ -38,6 +38,7 @@ use copepod_api::{
 
 use self::step::OperationStep;
 use crate::{
+    cluster::failing_disk_advice,
     errors::{Halt, OperationError, TaskResult, refuse},
     requests::delete_operation,
     turn::Turn,
@@ -162,7 +163,10 @@ fn abort(step: &mut OperationStep<'_, '_>, error: &OperationError) {
         _ if step.status.phase == OperationPhase::Switch && step.promoting_volume().is_some() => {
             format!("{why}; the leader keeps trying to finish on {}", step.status.to)
         }
-        OperationSource::Live => moving::describe_failure(step, &why),
+        OperationSource::Live => {
+            let advice = failing_disk_advice(step.view, &step.status.from).filter(|_| phase == OperationPhase::Failed);
+            moving::describe_failure(step, &why) + &advice.map(|advice| format!("; {advice}")).unwrap_or_default()
+        }
         OperationSource::Standby => why,
         OperationSource::Copy { .. } => adoption::abort(step, why, error.is_retryable()),
         OperationSource::Backup { .. } | OperationSource::Client => restore::abort(step, why),

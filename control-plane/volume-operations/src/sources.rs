@@ -19,7 +19,7 @@ use copepod_store::View;
 
 use self::warnings::{doubts_backup, is_in_doubt, lack_of_data, newer_former_copy, side_effects, warnings};
 use crate::{
-    cluster::{check_free, is_reporting, node_key, records, volume_names},
+    cluster::{check_free, failing_disk_advice, is_reporting, node_key, records, volume_names},
     errors::{Halt, OperationError, TaskResult, refuse, settled},
     inventory::{CopyInventory, VolumeCopies},
     orders::{FoundBackup, VolumeOrder},
@@ -59,9 +59,8 @@ pub fn plan_promotions(turn: &mut Turn<'_>, request: &PromotionRequest) -> TaskR
         return Ok(directories);
     }
     if is_running && request.node.is_some() {
-        return refuse(format!(
-            "node {from} is running; `copepod drain {from} --move-volumes` takes its volumes along without any loss"
-        ));
+        let drain = || format!("`copepod drain {from} --move-volumes` takes its volumes along without any loss");
+        return refuse(format!("node {from} is running; {}", failing_disk_advice(view, &from).unwrap_or_else(drain)));
     }
 
     let copies = inventory.by_volume();

@@ -42,15 +42,16 @@ impl AgentConnectionState {
             AgentConnectionState::Joining(why) => format!("node {node} has not joined the cluster yet ({why})"),
             AgentConnectionState::Duplicate(why) => format!("this machine does not run node {node}: {why}"),
             AgentConnectionState::Disconnected(why) => format!(
-                "node {node} is not connected to a server ({why}); its pods keep running. If all servers have new \
-                 addresses, restart the agent with --server"
+                "node {node} is not connected to a server ({why}); running pods keep running, but after a reboot, \
+                 those that need a Secret wait for a server. If all servers have new addresses, restart the agent with \
+                 --server"
             ),
             AgentConnectionState::AwaitingServer { why, pods } => {
                 let named = join_first(pods, NAMED_PODS_MAX);
                 format!(
                     "node {node} is not connected to a server ({why}). These pods wait for a server, because they may \
-                     be running on another node by now: {named}. Its other pods run. If all servers have new \
-                     addresses, restart the agent with --server"
+                     be running on another node by now: {named}. After a reboot, so do pods that need a Secret. \
+                     If all servers have new addresses, restart the agent with --server"
                 )
             }
             AgentConnectionState::Connected { server } => format!("node {node} is connected to server {server}"),

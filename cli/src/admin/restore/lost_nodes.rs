@@ -13,6 +13,7 @@ use copepod_api::{
     backups::{NOT_CONNECTED_SINCE_RESTORE, host_data::HostData},
     hazards::{Hazard, HazardKind},
     json::{list_at, text_at},
+    node::failing_disk,
     persistent_volumes,
     standby::{PlannedPromotion, PromotionRequest, advise_switching_off},
     time::{format_age, rfc3339},
@@ -451,8 +452,14 @@ fn check_not_ready(restore: &VolumeRestore, name: &str) -> CliResult<bool> {
     let response = restore.cluster.runtime.block_on(restore.cluster.client.api::<Node>(None).get(name))?;
     let Some(node) = if_found(response)? else { return Ok(false) };
     if is_ready(&node) {
-        return Err(CliError::new(format!("node {name} is Ready, and its volumes are newer than any backup"))
-            .hint(format!("to take them along, use `copepod drain {name} --move-volumes`")));
+        let hint = if Node::from_value(&node).is_ok_and(|node| failing_disk::is_failing(&node)) {
+            format!("its disk is failing: {}", failing_disk::advice(name, "run this command again"))
+        } else {
+            format!("to take them along, use `copepod drain {name} --move-volumes`")
+        };
+        return Err(
+            CliError::new(format!("node {name} is Ready, and its volumes are newer than any backup")).hint(hint)
+        );
     }
     Ok(true)
 }

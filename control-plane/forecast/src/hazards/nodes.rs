@@ -11,6 +11,7 @@ use copepod_api::{
     drain::DrainedWorkload,
     hazards::{Hazard, HazardKind},
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec},
+    node::failing_disk,
     persistent_volumes,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS},
     volume_copies::{DeletedClaim, KEEPS_COPIES_ANNOTATION, UNUSED_COPIES_ANNOTATION},
@@ -43,9 +44,11 @@ pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
         let effect = format!("stop {workload} without waiting for a replacement");
         hazards.push(review.hazard_to(&key, HazardKind::Downtime, effect, Some(fix.clone()), "stop a workload"));
     }
-    for node in deleted.iter().map(|node| node.key.name()) {
+    for object in &deleted {
+        let node = object.key.name();
         let promote = format!("to continue with standbys or backups, first run `copepod volume promote --node {node}`");
-        let fix = if running.contains(node) { &fix } else { &promote };
+        let repair = failing_disk::advice_for(object);
+        let fix = if running.contains(node) { repair.as_ref().unwrap_or(&fix) } else { &promote };
         let volumes = review.after.objects(&PERSISTENT_VOLUMES, None);
         hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
     }

@@ -13,6 +13,8 @@ use copepod_controllers::storage::repositories;
 use copepod_forecast::{StandbyNodeState, VolumeGroup, standby_node};
 use copepod_store::View;
 
+use crate::cluster::failing_disk_advice;
+
 /// Returns whether a backup may have been taken after a volume lost data. It is then newer than the standby, and worse.
 /// A missing directory cannot be backed up, but it may have been emptied first, so the backup must also be from before
 /// a round noticed the loss.
@@ -33,10 +35,9 @@ pub fn warnings(view: &View, group: &VolumeGroup, source: &PromotionSource, is_r
     let is_held = group.volumes.values().any(|volume| VolumeMarks::of(volume).held.is_some());
     if is_running && !is_held && !is_in_doubt(view, group) {
         let claim = group.volumes.keys().next().map_or("", String::as_str);
-        warnings.push(format!(
-            "node {} is running; `copepod volume move {claim} -n {}` would lose nothing",
-            group.node, group.namespace
-        ));
+        let moving = || format!("`copepod volume move {claim} -n {}` would lose nothing", group.namespace);
+        let advice = failing_disk_advice(view, &group.node).unwrap_or_else(moving);
+        warnings.push(format!("node {} is running; {advice}", group.node));
     }
 
     // A node that has failed to list its standby can still be chosen as the target of a backup.

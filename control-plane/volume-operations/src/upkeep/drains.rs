@@ -17,6 +17,7 @@ use copepod_controllers::nodes::drain::DrainingNodes;
 use serde_json::json;
 
 use crate::{
+    cluster::failing_disk_advice,
     errors::settled,
     requests::{cancel_operation, create_operation_for, delete_operation, mover, operations},
     targets::plan_moves,
@@ -104,7 +105,8 @@ impl DrainMoves {
         };
 
         if is_overdue {
-            drain.fail(turn, problem);
+            let advice = failing_disk_advice(turn.view, drain.node.key.name());
+            drain.fail(turn, problem + &advice.map(|advice| format!("; {advice}")).unwrap_or_default());
         } else {
             drain.show(turn, problem);
         }
@@ -181,8 +183,13 @@ impl<'a> VolumeDrain<'a> {
     }
 
     fn fail(&self, turn: &mut Turn<'_>, message: String) {
-        let hint =
-            format!("the node stays cordoned; drain it again, or run `copepod uncordon {}`", self.node.key.name());
+        let name = self.node.key.name();
+        let hint = match failing_disk_advice(turn.view, name) {
+            Some(_) => {
+                format!("repair its disk first; the node stays cordoned until you run `copepod uncordon {name}`")
+            }
+            None => format!("the node stays cordoned; drain it again, or run `copepod uncordon {name}`"),
+        };
         self.end(turn, DrainState::Failed { cause: DrainFailure::VolumeMoveFailed, message, hint });
     }
 

@@ -294,7 +294,12 @@ impl<'v> NodeDrain<'v> {
         } else {
             "`copepod why` explains a workload that does not start"
         };
-        let hint = format!("{action}. The node stays cordoned; drain it again, or run `copepod uncordon {name}`");
+        let hint = match copepod_api::node::failing_disk::advice_for(self.node) {
+            Some(advice) => {
+                format!("its disk is failing: {advice}. It stays cordoned until you run `copepod uncordon {name}`")
+            }
+            None => format!("{action}. The node stays cordoned; drain it again, or run `copepod uncordon {name}`"),
+        };
         self.status.state = DrainState::Failed { cause, message: lines.join("\n"), hint };
     }
 }
