@@ -17,6 +17,11 @@ pub struct AlertRule {
     pub wait: i64,
 }
 
+impl AlertRule {
+    /// `SiteFailing` while most requests still succeed.
+    pub const GATEWAY_ERRORS: AlertRule = AlertRule { severity: AlertSeverity::Warning, ..AlertRule::SITE_FAILING };
+}
+
 macro_rules! rules {
     ($($constant:ident: $name:literal $severity:ident $wait:literal,)*) => {
         impl AlertRule {
@@ -56,7 +61,6 @@ rules! {
     VOLUME_STANDBY_BEHIND: "VolumeStandbyBehind" Warning 30,
     SITE_DOWN: "SiteDown" Critical 120,
     SITE_FAILING: "SiteFailing" Critical 0,
-    GATEWAY_ERRORS: "GatewayErrors" Warning 0,
     CERTIFICATE: "CertificateProblem" Warning 60,
     CA_EXPIRING: "ClusterCAExpiring" Critical 0,
     BACKUP_FAILED: "BackupFailed" Warning 60,

@@ -17,7 +17,12 @@ use copepod_problems::{
 use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
-use crate::{coincidences, rules::Symptom, settings::namespace_of};
+use crate::{
+    coincidences,
+    rules::Symptom,
+    settings::namespace_of,
+    successors::{Successor, SuccessorSearch},
+};
 
 /// The ledger has to fit into one ConfigMap of 1 MiB, with two texts of `TEXT_BYTES_MAX` and names for each alert.
 const ALERTS_MAX: usize = 400;
@@ -47,14 +52,24 @@ const MEASURING: i64 = 180;
 const ENDED_MAX: i64 = 24 * 3600;
 
 /// Alerts whose symptoms the leader measures over time, and not by each look at the view.
-const MEASURED: [AlertRule; 7] = [
+const MEASURED: [AlertRule; 6] = [
     AlertRule::WEBHOOK_REFUSING,
     AlertRule::SITE_FAILING,
     AlertRule::NODE_DISK_FILLING,
     AlertRule::VOLUME_FILLING,
-    AlertRule::GATEWAY_ERRORS,
     AlertRule::CERTIFICATE,
     AlertRule::CA_EXPIRING,
+];
+
+/// The other alerts whose symptoms a new leader may not know at its first evaluation.
+const REPORTED_LATER: [AlertRule; 7] = [
+    AlertRule::SITE_DOWN,
+    AlertRule::CANNOT_LOSE_NODE,
+    AlertRule::CLOCK_SKEW,
+    AlertRule::SERVER_DOWN,
+    AlertRule::SERVER_DISK_SLOW,
+    AlertRule::SERVER_STATE_DIFFERS,
+    AlertRule::INTERNAL_ERROR,
 ];
 
 /// Alerts that go on while one cause takes the place of another. Their text follows the present cause.
@@ -75,8 +90,15 @@ const OF_SEVERAL_CAUSES: [AlertRule; 14] = [
     AlertRule::SERVER_FILE_INVALID,
 ];
 
-/// Alerts that can become critical while they fire, and whose text has details that keep changing.
-const ESCALATING: [AlertRule; 3] = [AlertRule::NODE_DISK_FILLING, AlertRule::WEBHOOK_REFUSING, AlertRule::CERTIFICATE];
+/// Alerts whose fix can change while they fire, and whose text has details that keep changing.
+const CHANGING: [AlertRule; 6] = [
+    AlertRule::NODE_DISK_FILLING,
+    AlertRule::WEBHOOK_REFUSING,
+    AlertRule::CERTIFICATE,
+    AlertRule::NODE_PRESSURE,
+    AlertRule::NODE_DEGRADED,
+    AlertRule::BACKUP_FAILED,
+];
 
 /// For how many seconds such an alert keeps its figures, because each change of the ledger is a write.
 const FIGURES_MAX_AGE: i64 = 300;
@@ -143,9 +165,12 @@ pub struct AlertLedger {
     /// The second until which an alert fires without a symptom.
     #[serde(skip)]
     fires_until: BTreeMap<AlertId, i64>,
-    /// The second at which the text of each `ESCALATING` alert was last replaced.
+    /// The second at which the text of each `CHANGING` alert was last replaced.
     #[serde(skip)]
     updated_at: BTreeMap<AlertId, i64>,
+    /// Why each alert that fires without its own symptom has not ended.
+    #[serde(skip)]
+    successors: BTreeMap<AlertId, Successor>,
     /// The revision of the list of refused nodes that the texts of the alerts reflect.
     #[serde(skip)]
     refused_nodes: Option<Revision>,
@@ -180,9 +205,11 @@ impl AlertLedger {
             let may_start = second - since.as_second() >= symptom.rule.wait && n_new < NEW_ALERTS_MAX;
             let may_have_new_cause = OF_SEVERAL_CAUSES.contains(&symptom.rule)
                 || have_refusals_changed && OF_SILENT_NODES.contains(&symptom.rule);
-            let is_escalating = ESCALATING.iter().any(|rule| rule.name == symptom.rule.name);
+            let may_have_news = |alert: &Alert| {
+                alert.severity != symptom.rule.severity || CHANGING.iter().any(|rule| rule.name == alert.name)
+            };
             match places.get(&id).copied() {
-                Some(place) if self.alerts[place].ended.is_none() && is_escalating => {
+                Some(place) if self.alerts[place].ended.is_none() && may_have_news(&self.alerts[place]) => {
                     self.update(place, start(view, symptom, since, now), second);
                 }
                 Some(place) if self.alerts[place].ended.is_none() && may_have_new_cause => {
@@ -207,6 +234,7 @@ impl AlertLedger {
             self.confirmed.insert(id.clone());
             self.fires_until.insert(id, second + symptom.rule.wait.min(KEEP_FIRING));
         }
+        self.follow_successors(view, symptoms, second);
         self.fires_until.retain(|id, until| *until > second || self.pending.contains_key(id));
         self.confirmed.retain(|id| self.fires_until.contains_key(id));
         self.updated_at.retain(|id, _| self.fires_until.contains_key(id));
@@ -226,13 +254,56 @@ impl AlertLedger {
     }
 
     /// Returns whether the latest evaluation looked for the symptom of a firing alert, and did not find it. That is not
-    /// known of an inherited alert, because its symptom may come from a background task that has not reported yet.
+    /// known of an inherited alert whose symptom comes from a background task, which may not have reported yet.
     pub(crate) fn is_ending(&self, alert: &Alert) -> bool {
         let id = id_of(alert);
-        self.confirmed.contains(&id) && !self.pending.contains_key(&id)
+        let is_in_view = MEASURED.iter().chain(&REPORTED_LATER).all(|rule| rule.name != alert.name);
+        (is_in_view || self.confirmed.contains(&id)) && !self.pending.contains_key(&id)
     }
 
-    /// Brings an `ESCALATING` alert up to date. Receivers are notified again only if it has become critical.
+    /// Returns whether the problem of an alert continues as another alert that fires.
+    pub(crate) fn is_replaced(&self, alert: &Alert) -> bool {
+        self.successors.get(&id_of(alert)).is_some_and(|successor| self.has_own_alert(successor))
+    }
+
+    /// Returns the fix of an alert that fires only because its problem continues in another form.
+    pub(crate) fn successor_hint(&self, alert: &Alert) -> Option<String> {
+        self.successors.get(&id_of(alert)).map(Successor::hint)
+    }
+
+    fn has_own_alert(&self, successor: &Successor) -> bool {
+        let Successor::Symptom(rule, object) = successor else { return false };
+        self.fires_until.contains_key(&(rule.name.to_owned(), object.clone()))
+    }
+
+    /// Keeps the alerts firing whose symptoms have given way to others, for as long as those would fire.
+    fn follow_successors(&mut self, view: &View, symptoms: &[Symptom], second: i64) {
+        let mut successors = std::mem::take(&mut self.successors);
+        successors.retain(|id, successor| {
+            self.has_own_alert(successor) && self.fires_until.contains_key(id) && !self.pending.contains_key(id)
+        });
+
+        let search = SuccessorSearch::new(view, symptoms);
+        for alert in self.alerts.iter_mut().filter(|it| it.ended.is_none() && !self.pending.contains_key(&id_of(it))) {
+            let Some(successor) = search.find(alert) else { continue };
+            // Otherwise a long series of failed releases would fill the ledger.
+            if alert.object.kind == "Release" && view.object(&alert.object.key()).is_none() {
+                alert.told.clear();
+                continue;
+            }
+
+            let seconds = match &successor {
+                Successor::Symptom(rule, _) => rule.wait.clamp(1, KEEP_FIRING),
+                Successor::Attempt => 1,
+            };
+            let until = self.fires_until.entry(id_of(alert)).or_default();
+            *until = (*until).max(second + seconds);
+            successors.insert(id_of(alert), successor);
+        }
+        self.successors = successors;
+    }
+
+    /// Brings an alert up to date. Receivers are notified again only if it has become critical.
     fn update(&mut self, place: usize, current: Alert, second: i64) {
         let alert = &mut self.alerts[place];
         let updated_at = self.updated_at.entry(id_of(alert)).or_insert(second);
@@ -285,10 +356,12 @@ impl AlertLedger {
         for alert in self.alerts.iter().filter(|alert| namespace.is_none_or(|own| own == alert.object.namespace)) {
             let is_included = match alert.ended {
                 Some(_) => alert.told.contains(receiver),
+                None if self.is_replaced(alert) && !alert.told.contains(receiver) => false,
                 None => !silences.iter().any(|silence| alert.is_silenced_by(silence)),
             };
             if is_included {
-                groups.entry(&alert.name).or_default().push(alert.clone());
+                let cure = self.successor_hint(alert).unwrap_or_else(|| alert.cure.clone());
+                groups.entry(&alert.name).or_default().push(Alert { cure, ..alert.clone() });
             }
         }
         // A message has the severity of its first alert.
@@ -354,8 +427,7 @@ pub(crate) fn current_text(
 
 /// Returns whether the cause of a symptom comes from a diagnosis. Other symptoms state it in their own text.
 pub(crate) fn needs_diagnosis(symptom: &Symptom) -> bool {
-    let of_sites = [AlertRule::SITE_DOWN, AlertRule::SITE_FAILING, AlertRule::GATEWAY_ERRORS];
-    symptom.text.is_none() || of_sites.contains(&symptom.rule)
+    symptom.text.is_none() || [AlertRule::SITE_DOWN.name, AlertRule::SITE_FAILING.name].contains(&symptom.rule.name)
 }
 
 pub(crate) fn unknown_cause(symptom: &Symptom) -> (String, String) {

@@ -6,7 +6,8 @@
 //! between that record and what fires, so there is no queue, and a new leader that reads the ledger goes on where the
 //! last one stopped. A message may arrive twice, and is never lost while its alert fires.
 //!
-//! What a drain or reboot has announced (`planned_work`) starts no alert.
+//! What a drain or reboot has announced (`planned_work`) starts no alert. An alert does not end while its problem
+//! continues with another symptom (`successors`).
 //!
 //! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`).
 //!
@@ -25,6 +26,7 @@ mod rules;
 mod settings;
 mod sites;
 mod status;
+mod successors;
 #[cfg(test)]
 mod tests;
 

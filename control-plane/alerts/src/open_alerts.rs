@@ -14,6 +14,7 @@ use crate::{
     ledger::{self, AlertLedger},
     planned_work::PlannedWork,
     rules::{REPLICAS_NOT_READY, Symptom, TAKES_NO_PODS},
+    successors,
 };
 
 /// For how many seconds a symptom may be part of normal work, such as a rollout, before it is listed.
@@ -76,12 +77,16 @@ impl OpenAlert {
 
     /// Lists the open alerts of a ledger that has just observed `symptoms`.
     pub(crate) fn all(ledger: &AlertLedger, symptoms: &[Symptom], now: Timestamp) -> Vec<OpenAlert> {
-        let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
+        let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none() && !ledger.is_replaced(alert));
         let mut open: BTreeMap<(&str, &FindingSubject), OpenAlert> =
             firing.map(|alert| ((alert.name.as_str(), &alert.object), OpenAlert::stored(alert.clone()))).collect_map();
 
-        for entry in open.values_mut().filter(|entry| ledger.is_ending(&entry.alert)) {
-            ENDING_HINT.clone_into(&mut entry.alert.cure);
+        for OpenAlert { alert, .. } in open.values_mut() {
+            if let Some(hint) = ledger.successor_hint(alert) {
+                alert.cure = hint;
+            } else if ledger.is_ending(alert) {
+                ENDING_HINT.clone_into(&mut alert.cure);
+            }
         }
 
         for symptom in symptoms {
@@ -123,7 +128,7 @@ impl OpenAlert {
         self.alert.severity == AlertSeverity::Critical
     }
 
-    /// Returns whether the pod or node of the symptom has gone or become ready since the rules were evaluated.
+    /// Returns whether the pod, node or rollout of the symptom has gone or become ready since the rules were evaluated.
     pub(crate) fn is_outdated(&self, view: &View) -> bool {
         let source = self.source.as_ref().and_then(|key| view.object(key));
         if self.is(AlertRule::NODE_NOT_READY) {
@@ -132,7 +137,7 @@ impl OpenAlert {
         } else if self.is(AlertRule::POD_PENDING) || self.is(AlertRule::POD_NOT_READY) {
             source.is_none_or(|pod| pod.facts().is_ready)
         } else {
-            self.is(AlertRule::CRASH_LOOP) && source.is_none()
+            self.is(AlertRule::CRASH_LOOP) && source.is_none() || successors::is_overcome(view, &self.alert)
         }
     }
 

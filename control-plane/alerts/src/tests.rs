@@ -256,9 +256,9 @@ fn what_is_measured_fires_after_its_wait_shows_in_a_diagnosis_and_ends() {
         assert_eq!(ledger.alerts.len(), all.iter().filter(|it| it.rule.wait <= second).count());
     }
     let found: Vec<String> = ledger.alerts.iter().filter_map(alert_as_finding).map(|it| it.message).collect();
-    let errors = "the alert GatewayErrors fires: measured; its selector app=none matches no pod";
-    assert!(found.len() == 8 && found[2].starts_with(errors), "{found:?}");
-    assert_eq!(found[3], "the alert ClusterCAExpiring fires: measured");
+    let errors = "the alert SiteFailing fires: measured; its selector app=none matches no pod";
+    assert!(found.len() == 7 && found[1].starts_with(errors), "{found:?}");
+    assert_eq!(found[2], "the alert ClusterCAExpiring fires: measured");
     ledger.observe(&view, &[], at(630));
     assert!(ledger.alerts.is_empty());
 }
@@ -351,15 +351,151 @@ fn a_failed_backup_names_the_volumes_of_all_namespaces() {
 }
 
 #[test]
-fn a_container_that_ended_with_its_machine_is_in_no_crash_loop() {
+fn a_container_that_its_node_or_machine_ended_is_in_no_crash_loop() {
     let titles = |reason: &str| {
         let end = json!({"exitCode": 137, "reason": reason, "startedAt": at(0), "finishedAt": at(200)});
         let running = json!({"running": {"startedAt": at(200)}});
         let status = json!({"ready": true, "restartCount": 2, "state": running, "lastState": {"terminated": end}});
         Night { now: 200, ..Night::default() }.pass(200, &view(vec![pod("a", Some("n1"), status)]))
     };
-    assert_eq!(titles("Error"), ["[FIRING:1] KubePodCrashLooping deployment/web in shop"]);
-    assert_eq!(titles("ContainerStatusUnknown"), [""; 0]);
+    for reason in ["Error", "Completed", "Unhealthy", "OOMKilled"] {
+        assert!(
+            titles(reason).contains(&"[FIRING:1] KubePodCrashLooping deployment/web in shop".to_owned()),
+            "{reason}"
+        );
+    }
+    for reason in ["ContainerStatusUnknown", "Unknown", "Stopped"] {
+        assert_eq!(titles(reason), NOTHING, "{reason}");
+    }
+}
+
+fn node_with_disk(reason: &str) -> Object {
+    let disk = json!({"type": "DiskPressure", "status": "True", "reason": reason, "message": "the disk"});
+    object("Node", "n2", json!({"status": {"conditions": [{"type": "Ready", "status": "True"}, disk]}}))
+}
+
+#[test]
+fn a_problem_that_changes_its_symptom_is_listed_once_and_resolved_at_its_end() {
+    let unready = || pod("a", Some("n1"), json!({"state": {"running": {}}}));
+    let crashing_on_n2 = || pod("a", Some("n2"), json!({"state": {"waiting": {"reason": "CrashLoopBackOff"}}}));
+    let stories = [
+        vec![
+            (vec![node_with_disk("HasDiskPressure")], "KubeNodePressure"),
+            (vec![node_with_disk("DiskFailing")], "NodeDiskFailing"),
+            (vec![node("n2", "Unknown")], "KubeNodeNotReady"),
+        ],
+        vec![
+            (vec![pod("a", None, json!({}))], "PodPending"),
+            (vec![unready()], "KubePodNotReady"),
+            (vec![crashing("a")], "KubePodCrashLooping"),
+        ],
+        vec![
+            (vec![node("n2", "True"), crashing_on_n2()], "KubePodCrashLooping"),
+            (vec![node("n2", "Unknown"), crashing_on_n2()], "KubeNodeNotReady"),
+        ],
+    ];
+
+    for stages in stories {
+        let mut night = Night::default();
+        let n_stages = stages.len();
+        for (objects, name) in stages {
+            let view = view(objects);
+            let titles = night.pass(700, &view);
+            assert!(titles.len() == 1 && titles[0].starts_with(&format!("[FIRING:1] {name} ")), "{titles:?}");
+
+            night.elect();
+            assert_eq!(night.pass(60, &view), NOTHING);
+            let open = OpenAlert::all(&night.ledger, &symptoms(&view, at(night.now)), at(night.now));
+            assert_eq!(Vec::from_iter(open.iter().map(|open| open.alert.name.as_str())), [name]);
+        }
+
+        let titles = night.pass(60, &view(Vec::new()));
+        assert!(titles.len() == n_stages && titles.iter().all(|title| title.starts_with("[RESOLVED]")), "{titles:?}");
+    }
+}
+
+#[test]
+fn a_lesser_problem_does_not_prolong_an_alert() {
+    let mut night = Night::default();
+    night.pass(70, &view(vec![node_with_disk("DiskFailing")]));
+
+    let titles = night.pass(70, &view(vec![node_with_disk("HasDiskPressure")]));
+    assert_eq!(titles, ["[RESOLVED] NodeDiskFailing node/n2", "[FIRING:1] KubeNodePressure node/n2"]);
+}
+
+#[test]
+fn a_failed_release_is_resolved_when_another_one_succeeds() {
+    let releases = |phases: &[&str]| {
+        let release = |(phase, number): (&&str, u64)| {
+            let release = json!({"spec": {"project": "my-shop", "number": number}, "status": {"phase": phase}});
+            object("Release.copepod.io", &format!("my-shop-{number}"), release)
+        };
+        view(phases.iter().zip(1..).map(release).collect())
+    };
+
+    let mut night = Night::default();
+    assert_eq!(night.pass(60, &releases(&["Failed"])), ["[FIRING:1] ReleaseFailed release/my-shop-1 in shop"]);
+    assert_eq!(night.pass(60, &releases(&["Failed", "Progressing"])), NOTHING);
+
+    let titles = night.pass(60, &releases(&["Failed", "Failed"]));
+    assert_eq!(titles, ["[FIRING:2] ReleaseFailed release/my-shop-2, release/my-shop-1 in shop"]);
+    assert_eq!(night.pass(60, &releases(&["Failed", "Failed", "Migrating"])), NOTHING);
+
+    let titles = night.pass(60, &releases(&["Failed", "Failed", "Succeeded"]));
+    assert!(titles.len() == 1 && titles[0].starts_with("[RESOLVED] ReleaseFailed"), "{titles:?}");
+}
+
+#[test]
+fn a_failed_rollout_is_resolved_when_another_one_succeeds() {
+    let rollout = |status, reason| {
+        view(vec![object("Deployment.apps", "api", with_condition("Progressing", status, reason, ""))])
+    };
+
+    let mut night = Night::default();
+    assert_eq!(night.pass(60, &rollout("False", "ProgressDeadlineExceeded")).len(), 1);
+    assert_eq!(night.pass(60, &rollout("True", "ReplicaSetUpdated")), NOTHING);
+    assert_eq!(night.pass(60, &rollout("False", "ProgressDeadlineExceeded")), NOTHING);
+    assert_eq!(
+        night.pass(5, &rollout("True", "NewReplicaSetAvailable")),
+        ["[RESOLVED] KubeDeploymentRolloutStuck deployment/api in shop"]
+    );
+}
+
+#[test]
+fn a_new_leader_keeps_the_fix_of_an_alert_only_if_it_has_yet_to_measure_the_symptom() {
+    let view = view(Vec::new());
+    let subject = copepod_diagnosis::FindingSubject::of(&node("n1", "True"));
+
+    for (rule, keeps_fix) in [(AlertRule::NODE_PRESSURE, false), (AlertRule::NODE_DISK_FILLING, true)] {
+        let mut night = Night { now: 60, ..Night::default() };
+        let symptom = [Symptom::new(rule, subject.clone(), "it is full".to_owned(), "free disk space")];
+        for second in [0, 60] {
+            night.ledger.observe(&view, &symptom, at(second));
+        }
+        night.elect();
+        night.pass(5, &view);
+
+        let open = OpenAlert::all(&night.ledger, &[], at(night.now));
+        assert_eq!(open[0].alert.cure == "free disk space", keeps_fix, "{open:?}");
+    }
+}
+
+#[test]
+fn hints_name_the_step_without_which_their_command_would_fail() {
+    let mut failed = with_condition("BackedUp", "False", "", "S3 responded 403");
+    failed["spec"] = json!({"destination": "s3://private/prod"});
+
+    for (trouble, words) in [
+        (node_with_disk("DiskFailing"), "with fsck"),
+        (node_with_disk("DiskFailing"), "switch the machine off"),
+        (node("n2", "False"), "switch it off, and run"),
+        (object("BackupSchedule.copepod.io", "b", failed), "`copepod backup schedule b DESTINATION`"),
+    ] {
+        let mut night = Night::default();
+        night.pass(70, &view(vec![trouble]));
+        let cure = &night.ledger.alerts[0].cure;
+        assert!(cure.contains(words) && !cure.contains("private"), "{cure}");
+    }
 }
 
 #[test]
@@ -695,7 +831,7 @@ fn a_run_is_missed_unless_the_cron_job_was_suspended_then() {
 }
 
 #[test]
-fn a_failed_release_is_an_alert_until_the_next_one_and_so_is_a_migration_that_hangs() {
+fn a_failed_release_is_an_alert_and_so_is_a_migration_that_hangs() {
     let releases = |phases: &[&str]| {
         let release = |(phase, number): (&&str, u64)| {
             let rolled_out = (*phase == "Succeeded").then(|| at(0));
@@ -716,7 +852,10 @@ fn a_failed_release_is_an_alert_until_the_next_one_and_so_is_a_migration_that_ha
     let failed = night.ledger.alerts.iter().find(|alert| alert.name == "ReleaseFailed").unwrap();
     assert_eq!(failed.message, "release 2 of web has failed: job/migrate failed; release 1 still runs");
     let fixed = releases(&["Succeeded", "Failed", "Succeeded"]);
-    assert_eq!(night.pass(5, &fixed), ["[RESOLVED] ReleaseFailed release/web-2 in shop"]);
+    assert_eq!(
+        night.pass(5, &fixed),
+        ["[RESOLVED] ReleaseFailed release/web-2 in shop", "[RESOLVED] ReleaseStuck release/web-2 in shop"]
+    );
 }
 
 #[test]

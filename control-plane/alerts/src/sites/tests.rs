@@ -34,6 +34,8 @@ struct Shop {
     now: i64,
     /// Every alert that has started, with its second.
     started: Vec<(String, i64)>,
+    /// What a receiver has got.
+    sent: Vec<String>,
 }
 
 fn view(pods: Pods, now: i64) -> View {
@@ -94,11 +96,21 @@ impl Shop {
             self.ledger.observe(&view, &self.watch.symptoms(&view, &traffic, at(self.now)), at(self.now));
             let new = self.firing().into_iter().filter(|name| !known.contains(name));
             self.started.extend(new.map(|name| (name, self.now)).collect::<Vec<_>>());
+            self.notify();
+        }
+    }
+
+    fn notify(&mut self) {
+        let due = self.ledger.due("r", &[], false).concat();
+        self.ledger.delivered("r", &due, at(self.now));
+        for alert in due {
+            let state = if alert.ended.is_some() { "resolved".to_owned() } else { format!("{:?}", alert.severity) };
+            self.sent.push(format!("{state} {}", alert.name));
         }
     }
 
     fn firing(&self) -> Vec<String> {
-        self.ledger.alerts.iter().map(|alert| alert.name.clone()).collect()
+        self.ledger.alerts.iter().filter(|alert| alert.ended.is_none()).map(|alert| alert.name.clone()).collect()
     }
 
     fn names(&self) -> Vec<&str> {
@@ -133,11 +145,62 @@ fn one_request_a_minute_is_enough_in_the_end() {
 
 #[test]
 fn some_errors_are_a_warning_and_a_few_are_nothing() {
-    for (one_in, expected) in [(2, &["SiteFailing"][..]), (10, &["GatewayErrors"]), (50, &[])] {
+    for (one_in, expected) in [(2, &["Critical SiteFailing"][..]), (10, &["Warning SiteFailing"]), (50, &[])] {
         let mut shop = Shop::default();
         shop.pass(900, Pods::Ready, 600, Answers::Some(one_in));
-        assert_eq!(shop.names(), expected);
+        assert_eq!(shop.sent, expected);
     }
+}
+
+#[test]
+fn a_sudden_outage_is_one_notification() {
+    for per_minute in [10, 60, 6000] {
+        let mut shop = Shop::open(per_minute);
+        shop.pass(600, Pods::Ready, per_minute, Answers::Errors);
+        assert_eq!(shop.sent, ["Critical SiteFailing"], "{per_minute} a minute");
+    }
+}
+
+#[test]
+fn errors_that_rise_and_fall_are_one_alert_that_is_resolved_at_their_end() {
+    for per_minute in [60, 600] {
+        let mut shop = Shop::open(per_minute);
+        for answers in [Answers::Some(10), Answers::Errors, Answers::Some(10)] {
+            shop.pass(300, Pods::Ready, per_minute, answers);
+        }
+        assert_eq!(shop.sent, ["Warning SiteFailing", "Critical SiteFailing"]);
+        assert_eq!(shop.ledger.alerts[0].severity, copepod_problems::AlertSeverity::Warning);
+
+        shop.pass(60, Pods::Ready, per_minute, Answers::Good);
+        assert_eq!(shop.sent[2..], ["resolved SiteFailing"]);
+    }
+}
+
+#[test]
+fn a_site_that_is_down_and_fails_in_turn_is_resolved_when_it_works() {
+    let failing_then_down = [(300, Pods::Ready, 60), (1200, Pods::NotReady, 0)];
+    let down_then_failing = [(300, Pods::NotReady, 60), (1200, Pods::Ready, 60)];
+    for stages in [failing_then_down, down_then_failing] {
+        let mut shop = Shop::open(60);
+        for (seconds, pods, per_minute) in stages {
+            shop.pass(seconds, pods, per_minute, Answers::Errors);
+        }
+        shop.sent.sort();
+        assert_eq!(shop.sent, ["Critical SiteDown", "Critical SiteFailing"]);
+
+        shop.pass(90, Pods::Ready, 60, Answers::Good);
+        shop.sent.sort();
+        assert_eq!(shop.sent[2..], ["resolved SiteDown", "resolved SiteFailing"]);
+    }
+}
+
+#[test]
+fn a_slow_start_after_an_outage_is_no_second_alert() {
+    let mut shop = Shop::open(60);
+    shop.pass(300, Pods::NotReady, 60, Answers::Errors);
+    shop.pass(45, Pods::Ready, 60, Answers::Errors);
+    shop.pass(90, Pods::Ready, 60, Answers::Good);
+    assert_eq!(shop.sent, ["Critical SiteDown", "resolved SiteDown"]);
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn an_alert_gives_its_fix_only_while_the_symptom_is_present() {
 }
 
 #[test]
-fn an_inherited_alert_keeps_its_fix_until_the_new_leader_has_seen_its_symptom() {
+fn an_inherited_alert_has_its_fix_only_while_the_view_shows_its_symptom() {
     let mut previous = AlertLedger::default();
     for second in [0, 130] {
         observe(&mut previous, &shop("Unknown", crashing("a")), second);
@@ -191,7 +191,7 @@ fn an_inherited_alert_keeps_its_fix_until_the_new_leader_has_seen_its_symptom() 
     let stored = object("ConfigMap", LEDGER_CONFIG_MAP, json!({"data": data}));
     let mut ledger = AlertLedger::load(&View::restore(Revision(1), at(0), [stored]), at(131));
 
-    for (second, readiness, is_ending) in [(132, "True", false), (135, "Unknown", false), (140, "True", true)] {
+    for (second, readiness, is_ending) in [(132, "True", true), (135, "Unknown", false), (140, "True", true)] {
         let alerts = observe(&mut ledger, &shop(readiness, crashing("a")), second);
         let open = alerts.iter().find(|open| open.alert.name == "KubeNodeNotReady").unwrap();
 
@@ -304,7 +304,7 @@ fn ready_node_with(condition: serde_json::Value) -> View {
 }
 
 #[test]
-fn a_failing_disk_is_critical_and_is_to_be_replaced() {
+fn a_failing_disk_is_critical_and_is_to_be_checked() {
     let message = "the disk is failing: Input/output error";
     let view =
         ready_node_with(json!({"type": "DiskPressure", "status": "True", "reason": "DiskFailing", "message": message}));
@@ -314,7 +314,7 @@ fn a_failing_disk_is_critical_and_is_to_be_replaced() {
 
     let problem = &status.problems[0];
     assert_eq!(problem.message, message);
-    assert!(problem.cure.starts_with("replace the machine") && !problem.cure.contains("free"), "{problem:?}");
+    assert!(problem.cure.starts_with("restart the machine") && !problem.cure.contains("free"), "{problem:?}");
 }
 
 #[test]
