@@ -23,6 +23,7 @@ mod published_ports;
 pub mod runtime;
 mod services;
 mod uplink_policy;
+mod watched_machines;
 
 use std::{path::PathBuf, sync::Arc};
 

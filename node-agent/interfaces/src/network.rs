@@ -87,7 +87,13 @@ pub trait NetworkBackend: Send + Sync + 'static {
         self.detach(pod).await
     }
     /// Keeps the addresses and host ports of a pod that was attached by an earlier agent, or by its runtime.
-    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError>;
+    /// `netns` is its network namespace, if the agent may enter it.
+    async fn adopt(
+        &self,
+        pod: &PodNetworkRequest,
+        addresses: &[IpAddr],
+        netns: Option<&Path>,
+    ) -> Result<(), BackendError>;
     /// The addresses that `attach` has returned for a pod, also to an earlier agent. Empty if they are not known.
     fn addresses(&self, _pod: &PodRef) -> Vec<IpAddr> {
         Vec::new()

@@ -5,12 +5,10 @@
 
 use std::{
     fs::{self, File},
-    io,
     net::{IpAddr, Ipv4Addr},
     path::Path,
 };
 
-use copepod_base::task;
 use copepod_primitives::cidr::{IpFamily, IpNet};
 use nix::sched::{CloneFlags, setns};
 
@@ -25,6 +23,7 @@ use crate::{
         },
         table,
     },
+    netns_thread,
 };
 
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
@@ -39,10 +38,7 @@ pub async fn add_docker_resolver(netns: &Path, cluster_dns: Ipv4Addr) -> Result<
         // A query is routed with its loopback source, and the answer with its loopback destination.
         fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1")
     };
-    let (done, outcome) = tokio::sync::oneshot::channel();
-    // A namespace belongs to a thread. Without one, `done` is dropped, which is an error below.
-    let _ = task::isolated_thread("pod resolver", move || drop(done.send(work())));
-    let outcome = outcome.await.unwrap_or_else(|_| Err(io::Error::other("its thread exited early")));
+    let outcome = netns_thread::run("pod resolver", work).await;
     outcome.map_err(|error| NetworkError::io(format!("adding the DNS address {ADDRESS} to the pod"), error))
 }
 

@@ -12,13 +12,14 @@ mod dns;
 mod docker_resolver;
 mod error;
 pub mod firewall;
-mod listeners;
 mod netfilter;
+mod netns_thread;
 mod node_network;
 mod pod_state;
 mod refusals;
 mod routing;
 mod services;
+mod sock_diag;
 pub mod trial;
 pub mod wireguard;
 
@@ -33,10 +34,10 @@ pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, 
 pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main, offline::OfflineDns};
 pub use docker_resolver::add_docker_resolver;
 pub use error::NetworkError;
-pub use listeners::{ListeningSocket, tcp_listeners};
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
 pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, UplinkPolicy, reachability::is_ipv6_only};
 pub use node_network::{
+    gone_addresses::WatchedMachine,
     path_kind::PodPathKind,
     path_probes::{PathMeasurement, PathProbeResult, PathProbeTarget},
 };
@@ -48,3 +49,4 @@ pub use routing::vxlan::PORT as TUNNEL_PORT;
 pub use services::{
     ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServiceNetwork, ServicePort, Withheld,
 };
+pub use sock_diag::{ListeningSocket, tcp_listeners};

@@ -1,7 +1,9 @@
 //! The network of one node: the interface for the agent.
 
+mod aborts;
 mod access;
 mod connectivity_check;
+pub(crate) mod gone_addresses;
 pub(crate) mod monitor;
 pub(crate) mod path_kind;
 pub(crate) mod path_probes;
@@ -13,7 +15,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU16, Ordering},
     },
 };
@@ -22,7 +24,10 @@ use copepod_base::lock;
 use copepod_primitives::cidr::{IpFamily, Ipv4Net};
 use reachability::PeerReachability;
 use rtnetlink::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use crate::{
     DataPathPart, NetworkCondition, NetworkLayout, TunnelMode,
@@ -37,7 +42,7 @@ use crate::{
         ipam::Ipam,
         settings::{PodNetworkSettings, PodSettingsStore},
     },
-    routing::{WIREGUARD_NAME, ipv6, links, probe, routes, rules, vxlan},
+    routing::{WIREGUARD_NAME, ipv6, links, presence::PodPresence, probe, routes, rules, vxlan},
     wireguard::{self, WireguardInterface},
 };
 
@@ -80,6 +85,7 @@ pub struct NodeNetwork {
     pub(crate) dns: tokio::sync::Mutex<DnsSupervisor>,
     names_port: AtomicU16,
     pub(crate) responders: probe::ProbeResponders,
+    presence: Arc<PodPresence>,
     addresses: Mutex<Ipam>,
     pub(crate) range: Mutex<Option<Ipv4Net>>,
     /// The desired state, and what the kernel has of it.
@@ -129,14 +135,20 @@ impl NodeNetwork {
             tracing::warn!(%error, "cannot start the DNS server; will retry");
         }
         let names_port = dns.port();
-        let responders =
-            probe::ProbeResponders::start().map_err(|error| NetworkError::io("starting a thread", error))?;
+        let presence = Arc::new(PodPresence::default());
+        let responders = probe::ProbeResponders::start(connects_pods.then(|| presence.clone()))
+            .map_err(|error| NetworkError::io("starting a thread", error))?;
         let directory = state_dir.join("addresses");
         let addresses = Ipam::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let directory = state_dir.join("pods");
         let pods = PodSettingsStore::open(&directory).map_err(|error| NetworkError::io(directory.display(), error))?;
         let reach = PeerReachability::found(&handle, tunnel).await?;
-        let has_wireguard = links::index_of(&handle, WIREGUARD_NAME).await?.is_some();
+        let link_indexes = links::indexes(&handle).await?;
+        let has_wireguard = link_indexes.contains_key(WIREGUARD_NAME);
+        // After a reboot, pods still have their addresses, but no links.
+        for (_, address) in addresses.all().filter(|(pod, _)| link_indexes.contains_key(&links::name_of(pod))) {
+            presence.add(&layout.pod_addresses(address), None, None);
+        }
         let has_tunnel = reach.has_tunnel();
         let families = layout.families().map(|layout| {
             (
@@ -177,6 +189,7 @@ impl NodeNetwork {
             dns: tokio::sync::Mutex::new(dns),
             names_port: AtomicU16::new(names_port),
             responders,
+            presence,
             addresses: Mutex::new(addresses),
             range: Mutex::default(),
             desired: tokio::sync::Mutex::new(desired),
@@ -203,6 +216,7 @@ impl NodeNetwork {
         };
         let mtu = self.mtu().await.map(|mtu| mtu.saturating_sub(around));
         let ipv6 = self.layout.added.ipv6_pods.filter(|_| pod.settings.has_ipv6).map(|pods| pods.address(address));
+        self.presence.add(&self.layout.pod_addresses(address), Some(netns.to_owned()), Some(Instant::now()));
         links::attach(&self.handle, &pod.uid, netns, (address, ipv6), mtu).await?;
         self.remember_pod(pod, address).await?;
         Ok(address)
@@ -222,6 +236,9 @@ impl NodeNetwork {
     /// Removes a pod's link and host ports. Its address stays reserved.
     pub async fn disconnect(&self, uid: &str) -> Result<(), NetworkError> {
         links::detach(&self.handle, uid).await?;
+        if let Some(address) = self.address_of(uid) {
+            self.presence.remove(&self.layout.pod_addresses(address));
+        }
 
         let mut desired = self.desired.lock().await;
         if set_host_ports(&mut desired.families, &self.layout, uid, None) {
@@ -242,7 +259,8 @@ impl NodeNetwork {
     }
 
     /// Takes over a pod that was attached before this process started.
-    pub async fn adopt(&self, pod: &PodLink, address: Ipv4Addr) -> Result<(), NetworkError> {
+    pub async fn adopt(&self, pod: &PodLink, address: Ipv4Addr, netns: Option<&Path>) -> Result<(), NetworkError> {
+        self.presence.add(&self.layout.pod_addresses(address), netns.map(Path::to_owned), None);
         {
             let mut addresses = lock(&self.addresses);
             if addresses.of(&pod.uid) != Some(address) {

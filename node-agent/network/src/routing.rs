@@ -3,6 +3,7 @@
 pub(crate) mod events;
 pub(crate) mod ipv6;
 pub(crate) mod links;
+pub(crate) mod presence;
 pub(crate) mod probe;
 pub(crate) mod routes;
 pub(crate) mod rules;

@@ -65,7 +65,7 @@ pub async fn observed(
         Some(ips) => {
             let addresses: Vec<_> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             if !spec::is_host_network(pod)
-                && let Err(error) = sandboxes.adopt(pod, &addresses).await
+                && let Err(error) = sandboxes.adopt(pod, &newest.spec.id, &addresses).await
             {
                 tracing::warn!(pod = reference.name, %error, "failed to restore the IP addresses of a running pod");
             }

@@ -48,10 +48,11 @@ impl PodSandboxes {
     }
 
     /// Keeps the addresses and host ports of a pod that an earlier agent has started.
-    pub async fn adopt(&self, pod: &Arc<Pod>, addresses: &[IpAddr]) -> Result<(), BackendError> {
+    pub async fn adopt(&self, pod: &Arc<Pod>, sandbox: &str, addresses: &[IpAddr]) -> Result<(), BackendError> {
         // If the Service is missing, the ports keep their stored scopes.
         let port_scopes = self.view.current().network().host_port_scopes(pod).unwrap_or_default();
-        self.network.adopt(&self.pod_network(pod, port_scopes), addresses).await
+        let netns = self.runtime.network_namespace(sandbox);
+        self.network.adopt(&self.pod_network(pod, port_scopes), addresses, netns.as_deref()).await
     }
 
     /// The addresses of a running pod, as far as the network knows them.
@@ -129,7 +130,7 @@ impl PodSandboxes {
                 addresses.iter().map(ToString::to_string).collect()
             }
             SandboxNetwork::Given(addresses) => {
-                self.network.adopt(&wanted, &addresses).await.map_err(|error| error.0)?;
+                self.network.adopt(&wanted, &addresses, None).await.map_err(|error| error.0)?;
                 addresses.iter().map(ToString::to_string).collect()
             }
             SandboxNetwork::Machine => self.node.host_ips.clone(),

@@ -9,8 +9,6 @@ from qualification.ecosystem.program import Program, Site, expect, ingress, requ
 
 PATH = "--env=PATH=/usr/local/bin:/usr/bin"
 HUB_TOKEN = "token-of-the-qualification"
-# After this time, Vault closes an idle connection to the API.
-VAULT_IDLE_SECONDS = 90
 
 
 def image(site: Site) -> dict[str, str]:
@@ -117,9 +115,6 @@ def install_vault(site: Site) -> None:
 
 def vault(site: Site, word: str) -> None:
     """The Service `vault-active` selects a label that Vault gives its own pod."""
-    # If the connection of the last login leads to a server that is now off, Vault would retransmit on it for minutes.
-    time.sleep(VAULT_IDLE_SECONDS + 5)
-
     site.copepod("create", "serviceaccount", word)
     login = json.dumps({"role": "pods", "jwt": site.copepod("create", "token", word).strip()})
     url = "http://vault-active.vault:8200/v1/auth/kubernetes/login"

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -15,7 +15,7 @@ use copepod_api::{
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
     service_cidrs,
 };
-use copepod_base::addresses::outbound_ipv6;
+use copepod_base::{addresses::outbound_ipv6, lock};
 use copepod_interfaces::{
     AgentConnectionState, AgentError, BackendError, ClusterNetworkState, HostPort, InvolvedObjectRef, NetworkBackend,
     ObjectWarning, PeerRegistry, PodCidrRoutes, PodNetworkRequest, PodRef, PolicyPod,
@@ -43,6 +43,7 @@ use super::{
     published_ports::PublishedPorts,
     services::protocol,
     uplink_policy::UplinkSettings,
+    watched_machines,
 };
 
 /// How long a pod of an isolated project waits for the first rules of a new agent, and how often it checks.
@@ -79,6 +80,8 @@ pub struct EmbeddedNetworkBackend {
     gateway: GatewayManager,
     mesh: MeshManager,
     survey: PathSurvey,
+    /// The endpoints of the Service `kubernetes`.
+    servers: Mutex<BTreeSet<IpAddr>>,
     /// The MTU of the uplink; `None` if this node takes no part in probes and fallbacks.
     probe_mtu: Option<u32>,
     announcer: AddressAnnouncer,
@@ -140,6 +143,7 @@ impl EmbeddedNetworkBackend {
         Ok(EmbeddedNetworkBackend {
             node,
             survey: PathSurvey::default(),
+            servers: Mutex::default(),
             probe_mtu,
             connects_pods: config.connects_pods(),
             layout: layout.clone(),
@@ -448,7 +452,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         self.node.disconnect(&pod.uid).await.map_err(failure)
     }
 
-    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
+    async fn adopt(
+        &self,
+        pod: &PodNetworkRequest,
+        addresses: &[IpAddr],
+        netns: Option<&Path>,
+    ) -> Result<(), BackendError> {
         match addresses.first().filter(|_| self.connects_pods) {
             Some(IpAddr::V4(address)) => {
                 let (link, message) = self.permitted_link(pod, addresses.iter().any(IpAddr::is_ipv6)).await;
@@ -457,7 +466,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                         ObjectWarning { object: InvolvedObjectRef::of(&*pod.object), reason: "PortConflict", message };
                     self.known.lock().await.pod_warnings.insert(pod.pod.uid.clone(), warning);
                 }
-                self.node.adopt(&link, *address).await.map_err(failure)?;
+                self.node.adopt(&link, *address, netns).await.map_err(failure)?;
                 self.track_port_scopes(pod).await?;
                 self.isolate_pod(pod, self.layout.pod_addresses(*address)).await
             }
@@ -474,6 +483,7 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         let mut published = self.published.lock().await;
         let mut known = self.known.lock().await;
         self.follow_ranges(&mut known, cluster);
+        *lock(&self.servers) = watched_machines::servers(cluster);
         // If one node cannot be reached, services must still be applied.
         let routed = self.route(&mut known, &cluster.peers).await;
         let mut changes = known.compiler.update(cluster);
@@ -571,6 +581,12 @@ impl NetworkBackend for EmbeddedNetworkBackend {
                 self.survey.keep(&self.node, leader, has_server, || self.mesh.fault()).await;
             }
         };
+        let machines = || watched_machines::list(&self.survey.nodes(), &lock(&self.servers));
+        let aborts = async {
+            if self.connects_pods {
+                self.node.abort_dead_connections(&machines).await;
+            }
+        };
 
         let changed = tokio::sync::Notify::new();
         let reports = self.node.watch_routing(|| changed.notify_one());
@@ -583,7 +599,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
             self.watch_ports(),
             follow,
             survey,
-            switch
+            switch,
+            aborts
         );
     }
 

@@ -54,7 +54,7 @@ impl NetworkBackend for HollowNetwork {
         Ok(())
     }
 
-    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr]) -> Result<(), BackendError> {
+    async fn adopt(&self, pod: &PodNetworkRequest, addresses: &[IpAddr], _: Option<&Path>) -> Result<(), BackendError> {
         if let Some(IpAddr::V4(address)) = addresses.first() {
             lock(&self.given).addresses.insert(pod.pod.uid.clone(), *address);
         }

@@ -47,7 +47,7 @@ impl NetworkBackend for PodCidrAddresses {
     }
 
     /// Does nothing, because simulated pods end with their agent.
-    async fn adopt(&self, _: &PodNetworkRequest, _: &[IpAddr]) -> Result<(), BackendError> {
+    async fn adopt(&self, _: &PodNetworkRequest, _: &[IpAddr], _: Option<&Path>) -> Result<(), BackendError> {
         Ok(())
     }
 

@@ -1,12 +1,13 @@
-//! Removes stale UDP entries from connection tracking.
+//! Lists and deletes the entries of connection tracking.
 //!
-//! A TCP connection is translated to an endpoint when it is opened, and ends with it. UDP has no connections: as long
-//! as a client keeps sending, the kernel sends its datagrams to the endpoint of the first one, even if that is long
-//! gone. So when endpoints change, the entries of removed ones are deleted, and the next datagram gets a new endpoint.
+//! UDP has no connections: as long as a client keeps sending, the kernel sends its datagrams to the endpoint of the
+//! first one, even if that is long gone. So when endpoints change, the entries of removed ones are deleted, and the next
+//! datagram gets a new endpoint. A TCP connection keeps its endpoint until that is gone (`gone_addresses.rs`).
 
 use std::{io, net::SocketAddr};
 
 use copepod_base::task;
+use copepod_primitives::cidr::IpFamily;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -27,42 +28,52 @@ const ENOENT: i32 = 2;
 const QUEUED_ENTRIES_MAX: usize = 1024;
 
 /// The addresses of an entry, in both directions.
-#[derive(Debug, PartialEq)]
-struct Flow {
-    from: SocketAddr,
-    to: SocketAddr,
-    answers_from: SocketAddr,
-    answers_to: SocketAddr,
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Flow {
+    pub from: SocketAddr,
+    pub to: SocketAddr,
+    pub answers_from: SocketAddr,
+    pub answers_to: SocketAddr,
 }
 
-struct UdpEntry {
-    flow: Flow,
+#[derive(Clone, Debug)]
+pub struct ConntrackEntry {
+    pub flow: Flow,
     /// The attributes that select the entry for deletion.
-    key: Vec<u8>,
+    pub key: Vec<u8>,
 }
 
 /// Deletes the entries that would send datagrams to removed endpoints.
 pub async fn forget_datagrams(rules: &ComposedRuleset, layout: &FamilyLayout) -> Result<(), NetworkError> {
-    forget(nfproto(layout.family), |flow| is_stale(flow, rules, layout))
-        .await
-        .map_err(|error| NetworkError::io("deleting UDP conntrack entries", error))
+    let stale = select(layout.family, Protocol::Udp, |flow| is_stale(flow, rules, layout)).await;
+    stale.and_then(|stale| delete(&stale)).map_err(|error| NetworkError::io("deleting UDP conntrack entries", error))
 }
 
-async fn forget(family: u8, is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> {
-    let mut entries = scan(family)?;
-    let mut stale = Vec::new();
+/// Returns the matching entries, except those of TCP connections that have ended.
+pub async fn select(
+    family: IpFamily,
+    protocol: Protocol,
+    matches: impl Fn(&Flow) -> bool,
+) -> io::Result<Vec<ConntrackEntry>> {
+    let mut entries = scan(nfproto(family), protocol)?;
+    let mut selected = Vec::new();
     while let Some(entry) = entries.recv().await.transpose()? {
-        if is_stale(&entry.flow) {
-            stale.push(entry.key);
+        if matches(&entry.flow) {
+            selected.push(entry);
         }
     }
-    if stale.is_empty() {
+    Ok(selected)
+}
+
+pub fn delete(entries: &[ConntrackEntry]) -> io::Result<()> {
+    if entries.is_empty() {
         return Ok(());
     }
 
     let mut socket = NetfilterSocket::open()?;
-    for key in stale {
-        match socket.ask(family, CONNECTIONS | IPCTNL_MSG_CT_DELETE, &key, |_| ()) {
+    for entry in entries {
+        let family = if entry.flow.from.is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 };
+        match socket.ask(family, CONNECTIONS | IPCTNL_MSG_CT_DELETE, &entry.key, |_| ()) {
             Err(error) if error.raw_os_error() != Some(ENOENT) => return Err(error),
             _ => {}
         }
@@ -70,17 +81,17 @@ async fn forget(family: u8, is_stale: impl Fn(&Flow) -> bool) -> io::Result<()> 
     Ok(())
 }
 
-/// Lists the UDP entries on another thread. The kernel visits every bucket of its table, even if that is empty, and
+/// Lists a protocol's entries on another thread. The kernel visits every bucket of its table, even if that is empty, and
 /// during a rollout the agent has the next pod to start meanwhile.
-fn scan(family: u8) -> io::Result<mpsc::Receiver<io::Result<UdpEntry>>> {
+fn scan(family: u8, protocol: Protocol) -> io::Result<mpsc::Receiver<io::Result<ConntrackEntry>>> {
     // The socket is opened here, so that it belongs to the caller's network namespace.
     let mut socket = NetfilterSocket::open()?;
     let (sender, receiver) = mpsc::channel(QUEUED_ENTRIES_MAX);
 
     task::blocking("conntrack scan", move || {
         let listed = socket.dump(family, CONNECTIONS | IPCTNL_MSG_CT_GET, &[], |attributes| {
-            if let Some(flow) = flow(attributes) {
-                let _ = sender.blocking_send(Ok(UdpEntry { flow, key: deletion_key(attributes) }));
+            if let Some(flow) = flow(attributes, protocol).filter(|_| !has_ended(attributes)) {
+                let _ = sender.blocking_send(Ok(ConntrackEntry { flow, key: deletion_key(attributes) }));
             }
         });
         if let Err(error) = listed {
@@ -91,6 +102,11 @@ fn scan(family: u8) -> io::Result<mpsc::Receiver<io::Result<UdpEntry>>> {
         drop(sender);
     });
     Ok(receiver)
+}
+
+fn has_ended(attributes: &[u8]) -> bool {
+    let path = [CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE];
+    matches!(path.into_iter().try_fold(attributes, find), Some([TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]))
 }
 
 fn deletion_key(attributes: &[u8]) -> Vec<u8> {
@@ -106,16 +122,16 @@ fn deletion_key(attributes: &[u8]) -> Vec<u8> {
     key
 }
 
-/// `None` for other protocols than UDP.
-fn flow(attributes: &[u8]) -> Option<Flow> {
-    let (from, to) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
-    let (answers_from, answers_to) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
+/// `None` for other protocols.
+fn flow(attributes: &[u8], protocol: Protocol) -> Option<Flow> {
+    let (from, to) = tuple(find(attributes, CTA_TUPLE_ORIG)?, protocol)?;
+    let (answers_from, answers_to) = tuple(find(attributes, CTA_TUPLE_REPLY)?, protocol)?;
     Some(Flow { from, to, answers_from, answers_to })
 }
 
-fn tuple(attributes: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
+fn tuple(attributes: &[u8], protocol: Protocol) -> Option<(SocketAddr, SocketAddr)> {
     let (addresses, ports) = (find(attributes, CTA_TUPLE_IP)?, find(attributes, CTA_TUPLE_PROTO)?);
-    if find(ports, CTA_PROTO_NUM)? != [Protocol::Udp.number()] {
+    if find(ports, CTA_PROTO_NUM)? != [protocol.number()] {
         return None;
     }
     let address = |ipv4, ipv6| read_address(find(addresses, ipv4).or_else(|| find(addresses, ipv6))?);
@@ -147,8 +163,6 @@ fn is_stale(flow: &Flow, rules: &ComposedRuleset, layout: &FamilyLayout) -> bool
 
 #[cfg(test)]
 mod tests {
-    use copepod_primitives::cidr::IpFamily;
-
     use super::*;
     use crate::netfilter::{
         composed_ruleset::RuleOwner,

@@ -8,11 +8,10 @@ use std::{
     time::Duration,
 };
 
-use copepod_base::task;
 use nix::sched::{CloneFlags, setns, unshare};
 use tokio::net::UdpSocket;
 
-use crate::{NodeNetwork, PodLink, PodNetworkSettings, dns, error::NetworkError};
+use crate::{NodeNetwork, PodLink, PodNetworkSettings, dns, error::NetworkError, netns_thread};
 
 const NAMES: [&str; 2] = ["trial-of-the-network-1", "trial-of-the-network-2"];
 
@@ -61,30 +60,20 @@ async fn arrives(from: &UdpSocket, what: &[u8], to: SocketAddr, at: &UdpSocket) 
 
 /// A socket in a new network namespace that is attached as a pod. The namespace is removed with the socket.
 async fn pod(network: &NodeNetwork, name: &str) -> Result<(UdpSocket, Ipv4Addr), NetworkError> {
-    let made = in_thread(|| {
+    let made = netns_thread::run("network check", || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         File::open("/proc/thread-self/ns/net")
     });
-    let namespace = made.await?;
+    let namespace = made.await.map_err(failed)?;
     let link = PodLink { uid: name.to_owned(), settings: PodNetworkSettings::default() };
     let path = format!("/proc/self/fd/{}", namespace.as_raw_fd());
     let address = network.attach(&link, path.as_ref()).await?;
-    let bound = in_thread(move || {
+    let bound = netns_thread::run("network check", move || {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_nonblocking(true).map(|()| socket)
     });
-    Ok((UdpSocket::from_std(bound.await?).map_err(failed)?, address))
-}
-
-/// Runs `work` in a thread that ends afterwards, since a thread does not return from another network namespace.
-async fn in_thread<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, NetworkError> {
-    let (done, outcome) = tokio::sync::oneshot::channel();
-    // Without a thread, `done` is dropped, which is an error below.
-    let _ = task::isolated_thread("network check", move || drop(done.send(work())));
-    outcome.await.map_err(io::Error::other).and_then(|outcome| outcome).map_err(failed)
+    Ok((UdpSocket::from_std(bound.await.map_err(failed)?).map_err(failed)?, address))
 }
 
 fn failed(error: io::Error) -> NetworkError {

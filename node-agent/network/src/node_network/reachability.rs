@@ -254,6 +254,8 @@ impl NodeNetwork {
         }
         let ends = [range.network()].into_iter().chain(has_standby.then_some(standby));
         let all: Vec<IpAddr> = ends.flat_map(|end| self.layout.pod_addresses(end)).chain([address.into()]).collect();
+        // Connections that this node forwards or opens itself may have these addresses, so they are never vacant.
+        self.presence.add(&all, None, None);
         self.responders.answer_at(&all);
         Ok(())
     }

@@ -36,6 +36,10 @@ impl Ipam {
         self.taken.get(pod).copied()
     }
 
+    pub fn all(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+        self.taken.iter().map(|(pod, address)| (pod.as_str(), *address))
+    }
+
     /// The pod's address, or a new one if it has none. `None` if all are taken.
     pub fn take(&mut self, pod: &str, range: Ipv4Net) -> io::Result<Option<Ipv4Addr>> {
         if let Some(address) = self.of(pod).filter(|address| range.contains(address)) {

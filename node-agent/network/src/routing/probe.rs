@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -19,6 +19,8 @@ use copepod_base::{
 use copepod_primitives::cidr::Ipv4Net;
 use socket2::{Domain, Socket, Type};
 use tokio::{net::UdpSocket, time::Instant};
+
+use super::presence::PodPresence;
 
 /// The port next to that of the tunnel.
 pub const PORT: u16 = 8471;
@@ -39,7 +41,7 @@ const ANSWER: u8 = b'!';
 
 /// How often a probe is sent, and how long to wait for an answer when choosing between paths. New links lose the first
 /// packet.
-const TRIES: usize = 3;
+pub const TRIES: u32 = 3;
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 /// The pause after an error of the socket.
@@ -65,11 +67,13 @@ pub struct ProbeResponders {
     /// `None` after a failure.
     tasks: Mutex<BTreeMap<IpAddr, Option<EssentialTask>>>,
     thread: DiskFreeThread,
+    /// `None` if another program attaches the pods.
+    presence: Option<Arc<PodPresence>>,
 }
 
 impl ProbeResponders {
-    pub fn start() -> io::Result<ProbeResponders> {
-        Ok(ProbeResponders { tasks: Mutex::default(), thread: DiskFreeThread::start("probes")? })
+    pub fn start(presence: Option<Arc<PodPresence>>) -> io::Result<ProbeResponders> {
+        Ok(ProbeResponders { tasks: Mutex::default(), thread: DiskFreeThread::start("probes")?, presence })
     }
 
     /// Answers at these addresses and no others. The machine need not have them yet.
@@ -82,7 +86,10 @@ impl ProbeResponders {
                 continue;
             }
             match listen(address) {
-                Ok(socket) => drop(tasks.insert(address, Some(task::essential("probe responder", respond(socket))))),
+                Ok(socket) => {
+                    let responder = task::essential("probe responder", respond(socket, self.presence.clone()));
+                    tasks.insert(address, Some(responder));
+                }
                 Err(error) if tasks.insert(address, None).is_none() => {
                     tracing::warn!(%address, %error, "cannot listen for probes; other nodes cannot test the path to this node");
                 }
@@ -101,7 +108,7 @@ fn listen(address: IpAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn respond(socket: UdpSocket) {
+async fn respond(socket: UdpSocket, presence: Option<Arc<PodPresence>>) {
     let mut packet = Vec::with_capacity(PACKET);
     loop {
         packet.clear();
@@ -110,7 +117,11 @@ async fn respond(socket: UdpSocket) {
                 packet[0] = ANSWER;
                 let _ = socket.send_to(&packet, from).await;
             }
-            Ok(_) => {}
+            Ok((_, from)) => {
+                if let Some(answer) = presence.as_ref().and_then(|presence| presence.answer(&packet, from.ip())) {
+                    let _ = socket.send_to(&answer, from).await;
+                }
+            }
             Err(_) => tokio::time::sleep(ERROR_PAUSE).await,
         }
     }
@@ -122,29 +133,37 @@ pub async fn any_answers(from: Ipv4Addr, to: Vec<Ipv4Addr>, mtu: u32) -> bool {
     futures::future::join_all(probes).await.contains(&true)
 }
 
-/// Whether a packet of this size gets an answer. It is sent again after each `wait`, and a late answer counts too.
+/// Whether a packet of this size gets an answer.
 pub async fn answers((from, to): (IpAddr, IpAddr), size: u32, wait: Duration) -> bool {
-    let Ok(socket) = UdpSocket::bind((from, 0)).await else { return false };
-    if socket.connect((to, PORT)).await.is_err() {
-        return false;
-    }
     let headers = if to.is_ipv4() { IPV4_HEADERS } else { IPV6_HEADERS };
     let question = vec![QUESTION; size.saturating_sub(headers) as usize];
+    match exchange((from, to), &question, wait).await {
+        Ok(answer) => answer.len() == question.len(),
+        // The agent is not running, and the node's kernel says so from the same address: packets arrive.
+        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+    }
+}
+
+/// Sends a datagram to another node, and returns the answer. It is sent again after each `wait`, and a late answer
+/// counts too.
+pub async fn exchange((from, to): (IpAddr, IpAddr), question: &[u8], wait: Duration) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::bind((from, 0)).await?;
+    socket.connect((to, PORT)).await?;
+
     let mut answer = vec![0; question.len() + 1];
     for _ in 0..TRIES {
         let deadline = Instant::now() + wait;
-        let exchange = async {
-            socket.send(&question).await?;
+        let attempt = async {
+            socket.send(question).await?;
             socket.recv(&mut answer).await
         };
-        match tokio::time::timeout_at(deadline, exchange).await {
-            Ok(Ok(length)) => return length == question.len(),
-            // The agent is not running, and the node's kernel says so from the same address: packets arrive.
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
+        match tokio::time::timeout_at(deadline, attempt).await {
+            Ok(Ok(length)) => return Ok(answer[..length].to_vec()),
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
             // After "fragmentation needed", for one, the next packet fits.
             Ok(Err(_)) => tokio::time::sleep_until(deadline).await,
             Err(_) => {}
         }
     }
-    false
+    Err(ErrorKind::TimedOut.into())
 }

@@ -1,5 +1,6 @@
 //! Tests of the network with real packets through network namespaces; nothing is mocked.
 
+mod aborts;
 mod compose;
 mod firewalls;
 mod guards;

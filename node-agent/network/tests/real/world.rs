@@ -15,7 +15,7 @@ use std::{
 
 use copepod_network::{
     DataPathChanges, DnsPlacement, DnsSearchPath, NetworkCondition, NetworkLayout, NodeNetwork, NodeNetworkConfig,
-    PodLink, PodNetworkSettings, Service, TunnelMode,
+    PodLink, PodNetworkSettings, Service, TunnelMode, WatchedMachine,
 };
 use copepod_primitives::cidr::Ipv4Net;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -301,6 +301,15 @@ impl NetnsNode {
     pub fn keep(&self) {
         let network = self.network.clone();
         self.runtime.spawn(async move { network.keep().await });
+    }
+
+    /// Has it abort the connections to pods that exit, and to these nodes when they are silent.
+    pub fn abort_dead_connections(&self, others: &[&NetnsNode]) {
+        let machine =
+            |(pods, address): (Ipv4Net, Ipv4Addr)| WatchedMachine { pods: Some(pods), addresses: vec![address.into()] };
+        let machines: Vec<WatchedMachine> = others.iter().map(|node| machine(node.as_peer())).collect();
+        let network = self.network.clone();
+        self.runtime.spawn(async move { network.abort_dead_connections(&|| machines.clone()).await });
     }
 
     /// Runs one periodic check, and returns the condition.

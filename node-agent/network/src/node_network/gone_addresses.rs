@@ -1,0 +1,319 @@
+//! Notices when an address of the cluster is gone, so that the connections to it are aborted (`aborts.rs`).
+//!
+//! A removed pod or a machine without power sends no reset. A client that writes then retransmits for a quarter of an
+//! hour, and one that only reads waits for ever. The cluster's state cannot tell when to give up: a pod leaves its Service
+//! long before it exits, and a node that has lost its servers still serves. So nodes rely on what they observe:
+//!
+//! - When a pod loses its link, its node notifies the nodes that it had connections with. Each asks who holds the address
+//!   now (`routing/presence.rs`).
+//! - Each node probes the other machines. After an unanswered probe, it also tries TCP to the peers of its connections,
+//!   which their kernels answer even if their agent hangs. If anything answers, the machine may have rebooted, so the node
+//!   asks who holds the addresses. Otherwise they are gone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    pin::pin,
+    time::Duration,
+};
+
+use copepod_primitives::cidr::{IpNet, Ipv4Net};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
+use tokio::{net::TcpStream, time::Instant};
+
+use super::aborts::{ConnectionEnd, PeerLoss};
+use crate::{
+    NodeNetwork,
+    routing::{
+        presence::{self, AddressHolder},
+        probe,
+    },
+};
+
+/// The interval of probes, and how many ranges one round covers. A node has two to four, so in a cluster of more than
+/// 64 nodes, they may have to take turns.
+const ROUND: Duration = Duration::from_secs(2);
+const ROUND_RANGES_MAX: usize = 256;
+
+/// The wait after each datagram of a probe or a query.
+const ANSWER_MAX: Duration = Duration::from_millis(500);
+const PROBE_BYTES: u32 = 64;
+
+/// The attempts after an unanswered probe. With that probe's 1.5 s, they last 15 s. Each gets its full time, so an agent
+/// that was paused does not mistake that for silence.
+const STAGES: [(Duration, ProbedPort); 4] = [
+    (Duration::from_millis(3000), ProbedPort::Closed),
+    (Duration::from_millis(3000), ProbedPort::Closed),
+    (Duration::from_millis(3000), ProbedPort::Closed),
+    (Duration::from_millis(4500), ProbedPort::OfConnection),
+];
+
+/// How many peers in a range each attempt tries.
+const TRIED_PEERS_MAX: usize = 4;
+
+/// The pause before connection tracking is scanned again for a silent machine that had no connections.
+const RESCAN_PAUSE: Duration = Duration::from_secs(10);
+
+/// Another machine of the cluster: a node, or a server without an agent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchedMachine {
+    pub pods: Option<Ipv4Net>,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A closed port disturbs no program, but a firewall or a NetworkPolicy may pass only the connection's own port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbedPort {
+    Closed,
+    OfConnection,
+}
+
+/// Addresses that are reached in the same way, with the address that answers probes for them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WatchedRange {
+    range: IpNet,
+    responder: IpAddr,
+}
+
+/// A range that did not answer a probe, with the connections to it.
+struct SuspectRange {
+    watched: WatchedRange,
+    silent_since: Instant,
+    ends: Vec<ConnectionEnd>,
+}
+
+type MachineList<'a> = &'a (dyn Fn() -> Vec<WatchedMachine> + Sync);
+
+impl NodeNetwork {
+    /// Aborts connections to addresses that are gone, until the future is dropped.
+    pub fn abort_dead_connections<'a>(&'a self, machines: MachineList<'a>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            tokio::join!(self.follow_exits(machines), self.watch_machines(machines));
+        })
+    }
+
+    async fn follow_exits(&self, machines: MachineList<'_>) {
+        let mut reviews = FuturesUnordered::new();
+        // One scan runs at a time, and covers all exits since the previous one.
+        let mut exited = pin!(self.next_exited_peers());
+        loop {
+            tokio::select! {
+                ends = &mut exited => {
+                    exited.set(self.next_exited_peers());
+                    for (peer, ends) in by_peer(ends) {
+                        reviews.push(self.handle_exit(peer, ends, machines));
+                    }
+                }
+                Some(()) = reviews.next() => {}
+            }
+        }
+    }
+
+    async fn next_exited_peers(&self) -> Vec<ConnectionEnd> {
+        let exits: Vec<IpNet> = self.presence.next_exits().await.into_iter().map(IpNet::from).collect();
+        self.connections_to(&exits).await
+    }
+
+    /// Handles the connections to a pod that may have exited, on this node or another one.
+    async fn handle_exit(&self, pod: IpAddr, ends: Vec<ConnectionEnd>, machines: MachineList<'_>) {
+        let watched = self.watched_ranges(machines);
+        let node_with = |address: IpAddr| {
+            let nodes = watched.iter().filter(|it| self.layout.has(it.responder));
+            nodes.filter(|it| it.range.contains(&address)).map(|it| it.responder).next()
+        };
+        if !self.range().is_some_and(|own| self.pod_ranges(own).iter().any(|range| range.contains(&pod))) {
+            if let Some(node) = node_with(pod) {
+                self.review(node, pod, ends).await;
+            }
+            return;
+        }
+
+        let nodes: BTreeSet<IpAddr> = ends.iter().filter_map(|end| node_with(end.local.ip())).collect();
+        let notice = presence::exit_notice(pod);
+        let mut notices = Vec::new();
+        for node in nodes {
+            notices.push(probe::exchange(self.probe_ends(node), &notice, ANSWER_MAX));
+        }
+
+        let asked_at = Instant::now();
+        let holder = self.presence.holder(pod, None);
+        tokio::join!(join_all(notices), self.abort_unless_held(ends, holder, asked_at));
+    }
+
+    /// Asks another node who holds the address of a pod, and aborts the connections to a previous holder.
+    async fn review(&self, node: IpAddr, pod: IpAddr, ends: Vec<ConnectionEnd>) {
+        let asked_at = Instant::now();
+        let answer = probe::exchange(self.probe_ends(node), &presence::query(pod), ANSWER_MAX).await;
+        if let Some(holder) = answer.ok().and_then(|answer| AddressHolder::decode(&answer)) {
+            self.abort_unless_held(ends, holder, asked_at).await;
+        }
+    }
+
+    /// The connections must have been listed before `asked_at`, so that none of them leads to a later holder.
+    async fn abort_unless_held(&self, ends: Vec<ConnectionEnd>, holder: AddressHolder, asked_at: Instant) {
+        let loss = match holder {
+            AddressHolder::Vacant => Some(PeerLoss::Exited),
+            AddressHolder::Recent(age) => asked_at.checked_sub(age).map(PeerLoss::Replaced),
+            AddressHolder::Established => None,
+        };
+        if let Some(loss) = loss {
+            self.abort(ends, loss).await;
+        }
+    }
+
+    async fn watch_machines(&self, machines: MachineList<'_>) {
+        let mut watched: Vec<WatchedRange> = Vec::new();
+        let mut investigated = BTreeSet::new();
+        let mut investigations = FuturesUnordered::new();
+        let mut position = 0;
+        loop {
+            let next_round = Instant::now() + ROUND;
+            let previous = std::mem::replace(&mut watched, self.watched_ranges(machines));
+            // A failed server leaves the endpoints of the API at about the time that it misses a probe.
+            let departed = previous.into_iter().filter(|range| watched.binary_search(range).is_err());
+            let turn = watched.iter().cycle().skip(position).take(watched.len().min(ROUND_RANGES_MAX)).copied();
+            let due: Vec<WatchedRange> = departed.chain(turn).filter(|range| !investigated.contains(range)).collect();
+            position = (position + ROUND_RANGES_MAX) % watched.len().max(1);
+
+            let mut round = pin!(self.find_suspects(due).fuse());
+            let mut is_round_over = false;
+            loop {
+                tokio::select! {
+                    suspects = &mut round => {
+                        is_round_over = true;
+                        for suspect in suspects {
+                            investigated.insert(suspect.watched);
+                            investigations.push(self.investigate(suspect));
+                        }
+                    }
+                    Some(range) = investigations.next() => drop(investigated.remove(&range)),
+                    () = tokio::time::sleep_until(next_round), if is_round_over => break,
+                }
+            }
+        }
+    }
+
+    async fn find_suspects(&self, due: Vec<WatchedRange>) -> Vec<SuspectRange> {
+        let silent_since = Instant::now();
+        let responders: BTreeSet<IpAddr> = due.iter().map(|it| it.responder).collect();
+        let mut probes = Vec::new();
+        for responder in &responders {
+            probes.push(probe::answers(self.probe_ends(*responder), PROBE_BYTES, ANSWER_MAX));
+        }
+        let answers: BTreeMap<IpAddr, bool> = responders.into_iter().zip(join_all(probes).await).collect();
+
+        let silent: Vec<WatchedRange> = due.into_iter().filter(|it| !answers[&it.responder]).collect();
+        if silent.is_empty() {
+            return Vec::new();
+        }
+
+        let ranges: Vec<IpNet> = silent.iter().map(|it| it.range).collect();
+        let ends = self.connections_to(&ranges).await;
+        let suspect = |watched: WatchedRange| {
+            let ends = ends.iter().filter(|end| watched.range.contains(&end.peer.ip())).cloned().collect();
+            SuspectRange { watched, silent_since, ends }
+        };
+        silent.into_iter().map(suspect).collect()
+    }
+
+    /// Returns the range when it should be probed again.
+    async fn investigate(&self, suspect: SuspectRange) -> WatchedRange {
+        let SuspectRange { watched, silent_since, ends } = suspect;
+        if ends.is_empty() {
+            tokio::time::sleep(RESCAN_PAUSE).await;
+            return watched;
+        }
+
+        let has_pods = self.layout.has(watched.range.addr());
+        if !self.answers_in_time(watched.responder, &ends).await {
+            if has_pods {
+                self.presence.give_up(watched.responder, silent_since);
+            }
+            // This list includes the connections that were attempted in the meantime.
+            let ends = self.connections_to(&[watched.range]).await;
+            self.abort(ends, PeerLoss::Silent(silent_since)).await;
+        } else if has_pods {
+            let mut reviews = Vec::new();
+            for (pod, ends) in by_peer(ends) {
+                reviews.push(self.review(watched.responder, pod, ends));
+            }
+            join_all(reviews).await;
+        }
+        watched
+    }
+
+    /// Whether the machine or a peer of these connections answers before the last stage ends.
+    async fn answers_in_time(&self, responder: IpAddr, ends: &[ConnectionEnd]) -> bool {
+        // A client's port is closed, so servers come first, by their lower ports.
+        let peers: BTreeSet<(u16, IpAddr)> = ends.iter().map(|end| (end.peer.port(), end.peer.ip())).collect();
+
+        let mut attempts: FuturesUnordered<BoxFuture<'static, bool>> = FuturesUnordered::new();
+        for (duration, probed_port) in STAGES {
+            attempts.push(probe::answers(self.probe_ends(responder), PROBE_BYTES, duration / probe::TRIES).boxed());
+            for &(port, address) in peers.iter().take(TRIED_PEERS_MAX) {
+                let port = if probed_port == ProbedPort::Closed { probe::PORT } else { port };
+                attempts.push(kernel_answers(SocketAddr::new(address, port)).boxed());
+            }
+
+            let mut stage = pin!(tokio::time::sleep(duration));
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(is_answered) = attempts.next() => if is_answered { return true },
+                    () = &mut stage => break,
+                }
+            }
+        }
+        false
+    }
+
+    /// The ranges of all other machines, in order.
+    fn watched_ranges(&self, machines: MachineList<'_>) -> Vec<WatchedRange> {
+        let mut watched = BTreeSet::new();
+        for WatchedMachine { pods, addresses } in machines() {
+            let of_node = pods.map(|pods| IpAddr::V4(probe::address(pods)));
+            let pod_ranges = pods.map(|pods| self.pod_ranges(pods)).unwrap_or_default();
+            for range in pod_ranges.into_iter().chain(addresses.into_iter().map(IpNet::from)) {
+                // A server's kernel answers a probe with "port unreachable".
+                watched.insert(WatchedRange { range, responder: of_node.unwrap_or(range.addr()) });
+            }
+        }
+        watched.into_iter().collect()
+    }
+
+    fn pod_ranges(&self, pods: Ipv4Net) -> Vec<IpNet> {
+        let ipv6 = self.layout.added.ipv6_pods.map(|all| IpNet::V6(all.range(pods)));
+        [IpNet::V4(pods)].into_iter().chain(ipv6).collect()
+    }
+
+    /// The source and destination of a probe. Nodes accept probes only from each other's probe addresses.
+    fn probe_ends(&self, responder: IpAddr) -> (IpAddr, IpAddr) {
+        let source = match self.range().filter(|_| self.layout.has(responder)) {
+            Some(own) => probe::address(own).into(),
+            None if responder.is_ipv4() => Ipv4Addr::UNSPECIFIED.into(),
+            None => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        (source, responder)
+    }
+}
+
+fn by_peer(ends: Vec<ConnectionEnd>) -> BTreeMap<IpAddr, Vec<ConnectionEnd>> {
+    let mut groups: BTreeMap<IpAddr, Vec<ConnectionEnd>> = BTreeMap::new();
+    for end in ends {
+        groups.entry(end.peer.ip()).or_default().push(end);
+    }
+    groups
+}
+
+/// Whether a connection to the address is accepted or refused.
+async fn kernel_answers(address: SocketAddr) -> bool {
+    match TcpStream::connect(address).await {
+        Ok(_) => true,
+        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+    }
+}
