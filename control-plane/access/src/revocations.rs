@@ -1,18 +1,22 @@
 //! Revocations: the users, public keys and `admin.kubeconfig` files that are denied, and the former keys of nodes.
 //!
-//! An `admin.kubeconfig` is denied if its certificate starts before the Revocation was created. A wrong clock may have
-//! dated that in the future, so a later certificate can also name the Revocations that it follows.
+//! A wrong clock can misdate both a Revocation and a certificate, so times cannot tell which came first. The certificate
+//! of an `admin.kubeconfig` therefore lists the Revocations that it follows, and any other one denies it. Version 0.5.0
+//! listed only those from the future, so a certificate without [`COMPLETE_LIST`] is also judged by its start.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use copepod_api::{
-    Key, Object, Status, StatusResult, Timestamp, User, shell_word,
+    Key, Object, Status, StatusResult, User, shell_word,
     suspensions::{SUSPENDED_GROUP_PREFIX, is_from_restore},
     user_extras::{CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CERTIFICATE_PUBLIC_KEY, CREDENTIAL_ID},
 };
 use copepod_store::View;
 
 use crate::{node_keys::REVOCATIONS, subject::USER_TOKEN_PREFIX};
+
+/// An entry among the UIDs of a certificate, which says that they are all the Revocations that it follows.
+pub const COMPLETE_LIST: &str = "complete";
 
 /// What is denied, each with the name of its Revocation.
 #[derive(Default)]
@@ -22,14 +26,6 @@ struct Denied {
     groups: BTreeMap<String, String>,
     public_keys: BTreeMap<String, String>,
     admin_kubeconfigs: Vec<Arc<Object>>,
-}
-
-impl Denied {
-    /// The Revocations of `admin.kubeconfig` files that are dated in this second or later.
-    fn not_before(&self, second: i64) -> impl Iterator<Item = &Arc<Object>> {
-        let all = self.admin_kubeconfigs.iter();
-        all.filter(move |revocation| revocation.meta.creation_timestamp.is_some_and(|at| second <= at.as_second()))
-    }
 }
 
 fn read(revocations: &mut dyn Iterator<Item = &Arc<Object>>) -> Denied {
@@ -60,10 +56,13 @@ pub fn revocation_of(view: &View, user: &User) -> Option<String> {
     let extra = |key: &str| user.extra.get(key).and_then(|values| values.first()).map(|value| &**value);
     let by_key = || denied.public_keys.get(extra(CERTIFICATE_PUBLIC_KEY)?);
     let by_age = || {
-        let start = extra(CERTIFICATE_NOT_BEFORE).filter(|_| &*user.name == "admin")?.parse().ok()?;
+        let start: i64 = extra(CERTIFICATE_NOT_BEFORE).filter(|_| &*user.name == "admin")?.parse().ok()?;
         let follows =
             |uid: &str| user.extra.get(CERTIFICATE_ISSUED_AFTER).is_some_and(|all| all.iter().any(|it| **it == *uid));
-        let revocation = denied.not_before(start).find(|revocation| !follows(&revocation.meta.uid))?;
+        let is_newer = |revocation: &Object| {
+            follows(COMPLETE_LIST) || revocation.meta.creation_timestamp.is_some_and(|at| start <= at.as_second())
+        };
+        let revocation = denied.admin_kubeconfigs.iter().find(|it| !follows(&it.meta.uid) && is_newer(it))?;
         Some(revocation.key.name().to_owned())
     };
     // A User is suspended and resumed by name.
@@ -72,10 +71,10 @@ pub fn revocation_of(view: &View, user: &User) -> Option<String> {
     denied.users.get(&*user.name).or_else(by_key).or_else(by_group).cloned().or_else(by_age)
 }
 
-/// The uids of the Revocations that an `admin.kubeconfig` has to name if it starts now.
-pub fn revocations_to_follow(view: &View, now: Timestamp) -> Vec<String> {
+/// The uids of the Revocations that an `admin.kubeconfig` has to list if it is written now.
+pub fn revocations_to_follow(view: &View) -> Vec<String> {
     let denied = view.derived(&REVOCATIONS, read).unwrap_or_default();
-    denied.not_before(now.as_second()).map(|revocation| revocation.meta.uid.clone()).collect()
+    denied.admin_kubeconfigs.iter().map(|revocation| revocation.meta.uid.clone()).collect()
 }
 
 /// Fails if a Revocation denies the user or their credential.

@@ -59,7 +59,7 @@ pub use audit_query::AuditSource;
 pub use auth::browsers::check_origin;
 pub use auth::oidc::OidcIssuers;
 pub use auth::open_streams::deny_revoked_certificates;
-pub use auth::revocations::{REVOCATIONS, revocation_of, revocations_to_follow};
+pub use auth::revocations::{COMPLETE_LIST, REVOCATIONS, revocation_of, revocations_to_follow};
 pub use auth::tokens::{AccountKeysCache, user::USERS};
 pub use connections::client_issuers::ClientIssuers;
 pub use connections::routes::ServerRoutes;

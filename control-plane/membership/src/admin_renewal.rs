@@ -38,7 +38,7 @@ pub fn run(store: Arc<dyn ClusterStore>, authority: Arc<LiveAuthority>) -> BoxFu
             tokio::time::sleep(RETRY).await;
             // A backdated certificate would count as older than the revocation.
             let now = Timestamp::now();
-            match authority.write_kubeconfig_after(&revocations_to_follow(&store.view(), now), now + BACKDATED_BY) {
+            match authority.write_kubeconfig_after(&revocations_to_follow(&store.view()), now + BACKDATED_BY) {
                 Ok(()) if is_revoked => tracing::info!("admin.kubeconfig was revoked; wrote a new one"),
                 Ok(()) => tracing::info!("admin.kubeconfig was not valid yet by this clock; wrote a new one"),
                 Err(error) => tracing::warn!(%error, "failed to replace admin.kubeconfig; retrying"),

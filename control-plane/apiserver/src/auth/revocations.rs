@@ -11,7 +11,7 @@ use copepod_store::View;
 
 pub use copepod_access::{
     node_keys::REVOCATIONS,
-    revocations::{revocation_of, revocations_to_follow},
+    revocations::{COMPLETE_LIST, revocation_of, revocations_to_follow},
 };
 
 /// The node that a user is, and the standing of its key. `None` for others, and for users without a certificate.
@@ -64,7 +64,7 @@ mod tests {
         };
         let view = View::restore(Revision(1), now, [revocation("ahead", now + month)]);
         assert_eq!(revocation_of(&view, &admin(&[])).as_deref(), Some("ahead"));
-        let successor = admin(&revocations_to_follow(&view, now));
+        let successor = admin(&revocations_to_follow(&view));
         assert_eq!(revocation_of(&view, &successor), None);
         let view = View::restore(Revision(1), now, [revocation("ahead", now + month), revocation("next", now)]);
         assert_eq!(revocation_of(&view, &successor).as_deref(), Some("next"));

@@ -168,7 +168,7 @@ mod tests {
             user
         };
         let (first, suspended) = withdraw(saved_state(), NOW).unwrap();
-        let of_first = admin(revocations_to_follow(&first, NOW));
+        let of_first = admin(revocations_to_follow(&first));
         assert!(revocation_of(&first, &admin(Vec::new())).is_some());
         assert_eq!(revocation_of(&first, &of_first), None);
 
