@@ -3,18 +3,23 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{
-    DeleteOptions, Key, Plan, Request, RequestAction, Resource, Timestamp, TypedObject, User,
+    DeleteOptions, Key, Object, Plan, Request, RequestAction, Resource, Timestamp, TypedObject, User,
     json::set_field,
     k8s_openapi::{
-        api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus},
+        api::{
+            core::v1::{Namespace, NamespaceCondition, NamespaceStatus},
+            rbac::v1::{ClusterRoleBinding, RoleBinding, Subject},
+        },
         apimachinery::pkg::apis::meta::v1::Time,
     },
     kind::built_in_kinds,
+    object::typed::resource_of,
     request::DeletionPropagation,
     resource,
 };
 use copepod_problems::{ALERTS_NAMESPACE, AlertReceiver};
 use copepod_store::{View, WatchEvent, WatchEventKind};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::crd_finalizer::DEFINITIONS;
@@ -83,6 +88,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         let mut finalize = requests::request_for(&user, namespace.object(), RequestAction::Update { object });
         finalize.target.subresource = "finalize".into();
         plan.requests.extend(remove_alert_networks(view, &user, key.name()));
+        plan.requests.extend(remove_grants(view, &user, key.name()));
         plan.push(finalize);
         return plan;
     }
@@ -104,6 +110,38 @@ fn remove_alert_networks(view: &View, user: &User, namespace: &str) -> Option<Re
         return None;
     }
     Some(requests::patch(user, networks, json!({"data": {namespace: null}})))
+}
+
+/// Removes the ServiceAccounts of a namespace from all bindings. Bindings match by name, so whoever gets a later namespace
+/// with this name would have their roles. An empty binding stays, because a chart or a project may own it.
+fn remove_grants(view: &View, user: &User, namespace: &str) -> Vec<Request> {
+    let without_accounts = |binding: &Object| {
+        let subjects = Vec::<Subject>::deserialize(&binding.value()["subjects"]).ok()?;
+        let kept: Vec<&Subject> = subjects.iter().filter(|subject| !is_account_of(subject, namespace)).collect();
+        if kept.len() == subjects.len() {
+            return None;
+        }
+
+        // Nobody owns a removed field, so the next server-side apply of the binding has no conflict.
+        let kept = if kept.is_empty() { None } else { Some(kept) };
+        Some(requests::patch(user, binding, json!({"subjects": kept})))
+    };
+
+    let mut patches = Vec::new();
+    for resource in [resource_of::<RoleBinding>(), resource_of::<ClusterRoleBinding>()] {
+        patches.extend(view.objects(&resource, None).filter_map(|binding| without_accounts(binding)));
+    }
+    patches
+}
+
+/// Returns whether a subject is one ServiceAccount of a namespace, or the group of all of them.
+fn is_account_of(subject: &Subject, namespace: &str) -> bool {
+    match subject.kind.as_str() {
+        "ServiceAccount" => subject.namespace.as_deref() == Some(namespace),
+        "User" => subject.name.starts_with(&format!("system:serviceaccount:{namespace}:")),
+        "Group" => subject.name.strip_prefix("system:serviceaccounts:") == Some(namespace),
+        _ => false,
+    }
 }
 
 /// Objects whose CRD was removed by force cannot be deleted. As in Kubernetes, they do not hold their namespace.
@@ -177,6 +215,40 @@ fn condition(type_: &str, status: &str, reason: &str, message: String) -> Namesp
 mod tests {
     use crate::fixture::ControllerFixture;
     use insta::assert_snapshot;
+    use serde_json::{Value, json};
+
+    #[test]
+    fn a_deleted_namespace_leaves_no_grant_to_its_service_accounts() {
+        const RBAC: &str = "rbac.authorization.k8s.io";
+        let subjects_of = |namespace: &str| {
+            vec![
+                json!({"kind": "ServiceAccount", "name": "ci", "namespace": namespace}),
+                json!({"kind": "User", "name": format!("system:serviceaccount:{namespace}:ci")}),
+                json!({"kind": "Group", "name": format!("system:serviceaccounts:{namespace}")}),
+            ]
+        };
+        let own = subjects_of("default");
+        let mut others = subjects_of("default-2");
+        others.push(json!({"kind": "ServiceAccount", "name": "default"}));
+        others.push(json!({"kind": "Group", "name": "system:serviceaccounts"}));
+
+        let mut world = ControllerFixture::read("configmap a");
+        let mixed = [own.clone(), others.clone()].concat();
+        world.create("", "namespaces", "Namespace", "", "shared", json!({}));
+        world.create(RBAC, "clusterrolebindings", "ClusterRoleBinding", "", "own", json!({"subjects": own}));
+        world.create(RBAC, "rolebindings", "RoleBinding", "shared", "mixed", json!({"subjects": mixed}));
+        world.create(RBAC, "rolebindings", "RoleBinding", "shared", "other", json!({"subjects": others}));
+        world.close("default");
+        world.delete("configmaps default/a");
+
+        let plan = world.plan(&super::CONTROLLER, "namespaces default");
+        assert_eq!(Vec::from_iter(plan.requests.iter().map(|it| &*it.target.name)), ["mixed", "own", "default"]);
+
+        world.apply(&plan);
+        let subjects = |key: String| world.value(&world.key(&key))["subjects"].clone();
+        assert_eq!(subjects(format!("clusterrolebindings.{RBAC} own")), Value::Null);
+        assert_eq!(subjects(format!("rolebindings.{RBAC} shared/mixed")), json!(others));
+    }
 
     #[test]
     fn a_namespace_is_emptied_and_goes() {
