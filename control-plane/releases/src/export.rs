@@ -27,6 +27,9 @@ use serde_json::{Value, json};
 
 use crate::{drift, images, ownership::is_own_apply, snapshot, transaction::FROM_BACKUP_ANNOTATION};
 
+/// The annotation of an exported Namespace: the PVCs whose files are in the same backup, separated by commas.
+const SAVED_CLAIMS_ANNOTATION: &str = "copepod.io/saved-volumes";
+
 /// The names of the cluster's own field managers begin with this.
 const SYSTEM_MANAGER_PREFIX: &str = "system:";
 
@@ -44,7 +47,7 @@ const BINDING_ANNOTATIONS: [&str; 4] = [
     "local.copepod.io/",
 ];
 
-/// Returns the manifests of a namespace and its objects, or `None` if the view has no such namespace.
+/// Returns the manifest of a namespace and then those of its objects, or `None` if the view has no such namespace.
 pub fn namespace_manifests(view: &View, namespace: &str) -> Option<Vec<Value>> {
     let own = view.object(&Key::new(NAMESPACES, "", namespace))?;
     let mut manifests = vec![manifest(view, own, &own.to_value())];
@@ -56,6 +59,19 @@ pub fn namespace_manifests(view: &View, namespace: &str) -> Option<Vec<Value>> {
         }
     }
     Some(manifests)
+}
+
+/// Records in the manifest of a Namespace which PVCs its backup has, so that an apply does not create them empty. A
+/// StatefulSet's PVCs have no manifests of their own.
+pub fn list_saved_claims(namespace: &mut Value, claims: &[&str]) {
+    if !claims.is_empty() {
+        set_field(namespace, ["metadata", "annotations", SAVED_CLAIMS_ANNOTATION], claims.join(",").into());
+    }
+}
+
+/// Returns the PVCs that [`list_saved_claims`] has recorded.
+pub fn saved_claims(namespace: &Object) -> Vec<&str> {
+    namespace.meta.annotations.get(SAVED_CLAIMS_ANNOTATION).into_iter().flat_map(|names| names.split(',')).collect()
 }
 
 fn is_exported(object: &Object, stored: &Value) -> bool {
@@ -163,7 +179,7 @@ fn metadata(object: &Object, written: &Value, was_applied: bool) -> Value {
     let is_claim = object.key.resource == PERSISTENT_VOLUME_CLAIMS;
     let is_stale = |name: &str| {
         !was_applied && OWNER_ANNOTATIONS.contains(&name)
-            || [ALL_PORTS_ANNOTATION, snapshot::LAST_APPLIED].contains(&name)
+            || [ALL_PORTS_ANNOTATION, SAVED_CLAIMS_ANNOTATION, snapshot::LAST_APPLIED].contains(&name)
             || is_claim && BINDING_ANNOTATIONS.iter().any(|prefix| name.starts_with(prefix))
     };
 

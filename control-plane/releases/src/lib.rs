@@ -53,7 +53,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 pub use draft::ReleaseDraft;
-pub use export::namespace_manifests;
+pub use export::{list_saved_claims, namespace_manifests, saved_claims};
 use images::has_template;
 pub use images::pushed_source;
 pub use ownership::has_ended;

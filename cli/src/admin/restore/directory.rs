@@ -51,8 +51,9 @@ impl DirectoryRestore {
 
         // A file is read only once, and its state comes first.
         let state = backup.take_state();
+        let saved = backup.reader.claims();
         if !self.has_volumes {
-            return self.write_namespaces(&*state?, &BTreeSet::new());
+            return self.write_namespaces(&*state?, &saved, &BTreeSet::new());
         }
 
         backup.print_elsewhere();
@@ -60,15 +61,15 @@ impl DirectoryRestore {
             && !backup.has_claims(&self.selector)
             && self.needs_no_volume(state)
         {
-            return self.write_namespaces(state, &BTreeSet::new());
+            return self.write_namespaces(state, &saved, &BTreeSet::new());
         }
         backup.check_has_claims(&self.selector)?;
 
         let is_chosen = |volume: &SavedVolume| volume.is_selected_by(&self.selector);
-        let namespaces = backup.reader.claims().into_iter().filter(is_chosen).map(|claim| claim.namespace).collect();
+        let namespaces = saved.iter().filter(|it| is_chosen(it)).map(|claim| claim.namespace.clone()).collect();
         let volumes = each_volume(&mut backup, &is_chosen, &mut |reader, volume| self.extract(reader, volume));
 
-        let objects = state.and_then(|state| self.write_namespaces(&state, &namespaces));
+        let objects = state.and_then(|state| self.write_namespaces(&state, &saved, &namespaces));
         first_error([volumes, objects])
     }
 
@@ -98,12 +99,12 @@ impl DirectoryRestore {
     }
 
     /// Writes the objects of the namespaces that are selected, either as a whole or through the PVCs `of_claims`.
-    fn write_namespaces(&self, state: &SavedState, of_claims: &BTreeSet<String>) -> CliResult {
+    fn write_namespaces(&self, state: &SavedState, saved: &[SavedVolume], of_claims: &BTreeSet<String>) -> CliResult {
         let view = &state.objects.0;
         let mut namespaces = of_claims.clone();
         if self.selector.takes_whole_namespaces() {
-            let saved = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
-            namespaces.extend(saved.filter(|name| self.selector.covers(name)).map(str::to_owned));
+            let names = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
+            namespaces.extend(names.filter(|name| self.selector.covers(name)).map(str::to_owned));
         }
         if namespaces.is_empty() {
             return Err(CliError::new(format!("the backup has no namespace that matches {}", self.selector.as_str()))
@@ -120,7 +121,7 @@ impl DirectoryRestore {
                 continue;
             }
 
-            match self.write_namespace(state, &namespace) {
+            match self.write_namespace(state, saved, &namespace) {
                 Ok(outcome) => eprintln!("namespace {namespace}: {outcome}"),
                 Err(error) => {
                     failures.push(format!("the objects of namespace {namespace} were not written: {}", error.message));
@@ -130,11 +131,18 @@ impl DirectoryRestore {
         if failures.is_empty() { Ok(()) } else { Err(CliError::new(failures.join("\n"))) }
     }
 
-    fn write_namespace(&self, state: &SavedState, namespace: &str) -> CliResult<String> {
+    fn write_namespace(&self, state: &SavedState, saved: &[SavedVolume], namespace: &str) -> CliResult<String> {
         let manifests = copepod_releases::namespace_manifests(&state.objects.0, namespace);
-        let manifests = manifests
+        let mut manifests = manifests
             .filter(|_| is_file_name(namespace))
             .ok_or_else(|| CliError::new(format!("this backup does not have it; {EARLIER_BACKUP_HINT}")))?;
+
+        let has_files =
+            |it: &&SavedVolume| it.namespace == namespace && it.failure.is_none() && it.host_data().is_none();
+        let claims: Vec<&str> = saved.iter().filter(has_files).map(|volume| volume.name.as_str()).collect();
+        if let Some(own) = manifests.first_mut() {
+            copepod_releases::list_saved_claims(own, &claims);
+        }
 
         let path = self.directory.join(OBJECTS_DIRECTORY).join(format!("{namespace}.yaml"));
         let documents: Vec<String> = manifests.iter().map(to_yaml).collect();

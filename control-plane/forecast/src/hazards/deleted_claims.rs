@@ -1,4 +1,5 @@
-//! `detaches-data`: a PVC would begin empty, although a node still has the files of a deleted PVC with its name.
+//! `detaches-data`: a PVC would begin empty, although a node still has the files of a deleted PVC with its name, or the
+//! backup that the manifests come from has them.
 //!
 //! kubectl and Helm delete without a review, so the next apply is the first chance to notice. A deletion that the user
 //! has accepted is no reason to refuse.
@@ -12,6 +13,7 @@ use copepod_api::{
     resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, STATEFUL_SETS},
     volume_copies::DeletedClaim,
 };
+use copepod_releases::saved_claims;
 use copepod_store::deleted_claims::{begins_empty, last_deletions};
 
 use super::WriteReview;
@@ -22,16 +24,35 @@ pub fn find(review: &WriteReview) -> Vec<Hazard> {
         return Vec::new();
     }
 
+    let is_created = |key: &Key| {
+        sources.iter().any(|it| it.key == *key || review.after.object(key).is_none() && has_template_for(it, key))
+    };
+
     let mut hazards = Vec::new();
     for (key, (node, record)) in last_deletions(review.before) {
-        let is_created = |source: &&Object| {
-            source.key == key || review.after.object(&key).is_none() && has_template_for(source, &key)
-        };
-        if !record.is_accepted && sources.iter().any(is_created) {
+        if !record.is_accepted && is_created(&key) {
             hazards.push(hazard(review, node, &record));
         }
     }
+
+    let saved = review.requests.iter().flat_map(|request| claims_in_backup(review, request));
+    hazards.extend(saved.filter(is_created).map(|key| unrestored(review, &key)));
     hazards
+}
+
+/// Returns the PVCs that a backup has, if the request writes the Namespace of that backup. The list stays on the
+/// Namespace, and has no effect on later writes.
+fn claims_in_backup(review: &WriteReview, request: &Request) -> Vec<Key> {
+    if request.target.resource != NAMESPACES {
+        return Vec::new();
+    }
+
+    let key = request.target.key();
+    let [old, new] = [review.before, review.after].map(|view| view.object(&key).map(|it| saved_claims(it)));
+    if old == new {
+        return Vec::new();
+    }
+    new.into_iter().flatten().map(|name| Key::new(PERSISTENT_VOLUME_CLAIMS, key.name(), name)).collect()
 }
 
 /// Returns the object of a request if it is a new PVC without files, or a StatefulSet that gets its first replicas.
@@ -84,6 +105,13 @@ fn hazard(review: &WriteReview, node: &str, record: &DeletedClaim) -> Hazard {
     );
     let hidden_effect = "create an empty PVC in place of a deleted one whose files are still kept";
     review.hazard_to(&record.key(), HazardKind::DetachesData, effect, Some(fix), hidden_effect)
+}
+
+fn unrestored(review: &WriteReview, claim: &Key) -> Hazard {
+    let effect = format!("create the PVC {} empty, although the backup of these manifests has its files", claim.name());
+    let fix = format!("first run `copepod restore BACKUP -n {} --volumes all`", claim.namespace());
+    let hidden_effect = "create an empty PVC whose files are in a backup";
+    review.hazard_to(claim, HazardKind::DetachesData, effect, Some(fix), hidden_effect)
 }
 
 #[cfg(test)]
@@ -167,6 +195,25 @@ mod tests {
         assert_eq!(ids(&deleted, &[scale(1)]), NONE);
         assert_eq!(ids(&after(&deleted, &[scale(1)]), &[scale(2)]), NONE);
         assert_eq!(ids(&after(&deleted, &[new_claim(ClaimEdit::new())]), &[scale(2)]), NONE);
+    }
+
+    #[test]
+    fn the_manifests_of_a_backup_do_not_create_its_pvcs_empty() {
+        let namespace = |claims: &[&str]| {
+            let mut patch = json!({});
+            copepod_releases::list_saved_claims(&mut patch, claims);
+            merge::<Namespace>("shop", patch)
+        };
+        let saved = namespace(&["data-db-0", "data-db-1"]);
+        let deleted = after(&stopped_shop(), &[reviewed_deletion::<PersistentVolumeClaim>("shop/data-db-1")]);
+        let restored = after(&deleted, &[new_claim(ClaimEdit::new())]);
+
+        for source in [scale(2), new_claim(ClaimEdit::new())] {
+            assert_eq!(ids(&deleted, &[saved.clone(), source.clone()]), ["detaches-data:shop/data-db-1"]);
+            assert_eq!(ids(&deleted, &[namespace(&["data-db-0"]), source.clone()]), NONE);
+            assert_eq!(ids(&after(&deleted, std::slice::from_ref(&saved)), &[saved.clone(), source]), NONE);
+        }
+        assert_eq!(ids(&restored, &[saved, scale(2)]), NONE);
     }
 
     #[test]

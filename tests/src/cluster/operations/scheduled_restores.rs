@@ -120,12 +120,17 @@ fn a_deleted_namespace_comes_back(cluster: &LabCluster, repository: &str) {
     let said = text(&cluster.try_run(&["backup", "run", "nightly"]));
     assert!(said.contains("has the state and 2 volumes") && said.contains("not encrypted"), "{said}");
 
-    cluster.kubectl("delete namespace shop");
+    // After an accepted deletion, only the manifests know that the volumes had data.
+    cluster.ok(&["delete", "namespace", "shop", "--accept", "deletes-data:shop"]);
 
     let out = cluster.directory().join("restored");
-    cluster.ok(&["restore", repository, "-n", "shop", "--volumes", "all"]);
+    let objects = out.join(".objects/shop.yaml").display().to_string();
     cluster.ok(&["restore", repository, "-n", "shop", "--to-directory", &out.display().to_string()]);
-    cluster.ok(&["apply", "-f", &out.join(".objects/shop.yaml").display().to_string(), "--wait"]);
+    let refusal = cluster.fails(&["apply", "-f", &objects]);
+    assert!(refusal.contains("data-db-0 empty, although the backup of these manifests"), "{refusal}");
+
+    cluster.ok(&["restore", repository, "-n", "shop", "--volumes", "all"]);
+    cluster.ok(&["apply", "-f", &objects, "--wait"]);
     assert_eq!(cluster.ok(&["exec", "-n", "shop", "db-0", "--", "cat", "/data/orders"]), "newest");
     assert_eq!(cluster.get(&["secret", "mail", "-n", "shop"])["data"]["key"], "YWJj");
 
