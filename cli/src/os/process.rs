@@ -73,7 +73,9 @@ impl TrackedProcess {
 /// Start time of a process in ticks since boot; `None` if it does not exist or has ended.
 fn start_ticks(pid: i32) -> Option<u64> {
     let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
-    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.starttime)
+    // The state is that of the main thread. Another thread, such as one in fsync, keeps the ports and locks until it exits.
+    let has_ended = matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1;
+    (!has_ended).then_some(stat.starttime)
 }
 
 /// Runs a program and returns its output.
@@ -112,5 +114,31 @@ pub fn package(program: &str) -> &'static str {
         "nft" => "nftables",
         "cp" => "coreutils",
         _ => "util-linux",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The main thread exits at once, and another one when stdin is closed.
+    const TWO_THREADS: &str = "import ctypes, sys, threading
+threading.Thread(target=sys.stdin.read).start()
+ctypes.CDLL(None).pthread_exit(None)";
+
+    #[test]
+    #[ignore = "needs python3"]
+    fn a_process_is_alive_until_its_last_thread_has_exited() {
+        let mut child = Command::new("python3").args(["-c", TWO_THREADS]).stdin(Stdio::piped()).spawn().unwrap();
+        let process = TrackedProcess::of(child.id() as i32).unwrap();
+        let status = procfs::process::Process::new(process.pid).unwrap();
+        while status.stat().unwrap().state != 'Z' {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        assert!(process.is_alive());
+
+        drop(child.stdin.take());
+        assert!(process.ends_within(Duration::from_secs(60)));
+        child.wait().unwrap();
     }
 }
