@@ -205,6 +205,7 @@ impl NodeNetwork {
     /// Gives a pod its link and address. A repeated call returns the same address.
     pub async fn attach(&self, pod: &PodLink, netns: &Path) -> Result<Ipv4Addr, NetworkError> {
         let range = self.range().ok_or(NetworkError::NoRange)?;
+        let had_address = self.address_of(&pod.uid).is_some();
         let taken = lock(&self.addresses).take(&pod.uid, range);
         let address = taken
             .map_err(|error| NetworkError::io("storing the pod's IP address", error))?
@@ -216,8 +217,14 @@ impl NodeNetwork {
         };
         let mtu = self.mtu().await.map(|mtu| mtu.saturating_sub(around));
         let ipv6 = self.layout.added.ipv6_pods.filter(|_| pod.settings.has_ipv6).map(|pods| pods.address(address));
-        self.presence.add(&self.layout.pod_addresses(address), Some(netns.to_owned()), Some(Instant::now()));
-        links::attach(&self.handle, &pod.uid, netns, (address, ipv6), mtu).await?;
+        let is_new = links::attach(&self.handle, &pod.uid, netns, (address, ipv6), mtu).await?;
+
+        let addresses = self.layout.pod_addresses(address);
+        if had_address && is_new {
+            // The previous sandbox may have ended without a call of `disconnect`.
+            self.presence.remove(&addresses);
+        }
+        self.presence.add(&addresses, Some(netns.to_owned()), is_new.then(Instant::now));
         self.remember_pod(pod, address).await?;
         Ok(address)
     }

@@ -70,14 +70,14 @@ pub fn name_of(pod: &str) -> String {
 }
 
 /// Attaches a network namespace: a veth pair with one end in it, called eth0, and a route to it. When it returns, both
-/// ends carry packets. Repeating it changes nothing.
+/// ends carry packets. Repeating it changes nothing. Returns whether the link is new.
 pub async fn attach(
     handle: &Handle,
     pod: &str,
     netns: &Path,
     (address, ipv6_address): (Ipv4Addr, Option<Ipv6Addr>),
     mtu: Option<u32>,
-) -> Result<(), NetworkError> {
+) -> Result<bool, NetworkError> {
     let name = name_of(pod);
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let namespace = File::open(netns).map_err(|error| NetworkError::io(netns.display(), error))?;
@@ -110,7 +110,8 @@ pub async fn attach(
     for (setting, value) in LINK_SETTINGS {
         sysctl(&format!("conf/{name}/{setting}"), value)?;
     }
-    route_to_pod(handle, index, (address, ipv6_address)).await
+    route_to_pod(handle, index, (address, ipv6_address)).await?;
+    Ok(!is_whole)
 }
 
 pub async fn route_to_pod(

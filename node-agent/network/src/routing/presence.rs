@@ -95,10 +95,8 @@ impl PodPresence {
 
     pub fn remove(&self, addresses: &[IpAddr]) {
         for address in addresses {
-            let removed = lock(&self.pods).remove(address);
-            if removed.is_some() {
-                self.note_exit(*address);
-            }
+            lock(&self.pods).remove(address);
+            self.note_exit(*address);
         }
     }
 
