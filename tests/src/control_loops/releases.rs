@@ -252,6 +252,27 @@ fn a_first_release_holds_back_only_the_services_that_depend_on_its_migration() {
 }
 
 #[test]
+fn a_migration_that_ended_with_its_machine_is_reported_with_that_cause() {
+    let mut cluster = running();
+    cluster.release(project(2, 2)).unwrap();
+    cluster.delete_pods();
+
+    let container = json!({
+        "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+        "state": {"terminated": {"exitCode": 137, "reason": "ContainerStatusUnknown"}},
+    });
+    cluster.set_pod_status(
+        "migrate",
+        "",
+        json!({"phase": "Failed", "conditions": [], "containerStatuses": [container]}),
+    );
+    cluster.delete_pods();
+
+    let message = cluster.history().problem().unwrap().status.message.clone();
+    assert_eq!(message, "job/migrate-2: the migration was interrupted when its machine restarted or lost power");
+}
+
+#[test]
 fn a_failed_migration_leaves_the_running_release_and_is_tried_again() {
     let mut cluster = running();
     cluster.release(project(2, 2)).unwrap();

@@ -318,6 +318,58 @@ fn a_target_that_is_lost_leaves_the_hold_only_during_the_switch() {
     }
 }
 
+fn scene_with_disk(kind: &str, is_failing: bool) -> Scene {
+    let mut scene = Scene::new(kind);
+    let reason = if is_failing { "DiskFailing" } else { "HasDiskPressure" };
+    let conditions =
+        json!([{"type": "Ready", "status": "True"}, {"type": "DiskPressure", "status": "True", "reason": reason}]);
+    scene.add(NODES, "", "n1", json!({"status": {"conditions": conditions}}));
+    scene
+}
+
+#[test]
+fn a_failed_move_from_a_failing_disk_says_to_check_it() {
+    for is_failing in [true, false] {
+        let mut scene = scene_with_disk("move", is_failing);
+        scene.run_until(Final);
+        scene.objects.remove(&Key::new(NODES, "", "n2"));
+        scene.run_until(Done);
+
+        let message = scene.operation().status.message;
+        assert_eq!(message.contains("fsck"), is_failing, "{message}");
+    }
+}
+
+#[test]
+fn the_refusal_to_give_up_a_running_node_advises_a_drain_only_if_its_disk_works() {
+    for is_failing in [true, false] {
+        let mut scene = scene_with_disk("promotion", is_failing);
+        scene.objects.remove(&Key::new(VOLUME_OPERATIONS, "shop", "op"));
+
+        let mut core = VolumeCore::default();
+        core.query(VolumeQuery::Promotions(PromotionRequest { node: Some("n1".to_owned()), ..Default::default() }));
+        let mut refusal = None;
+        for _ in 0..10 {
+            for action in scene.run_core(&mut core) {
+                match action {
+                    VolumeAction::Start { id, .. } => {
+                        core.observe(VolumeEvent::Ended { id, result: Ok(OrderAnswer::Done) })
+                    }
+                    VolumeAction::Reply { reply: Err(error), .. } => refusal = Some(error.to_string()),
+                    _ => (),
+                }
+            }
+        }
+
+        let refusal = refusal.unwrap();
+        assert_eq!(
+            [refusal.contains("fsck"), refusal.contains("--move-volumes")],
+            [is_failing, !is_failing],
+            "{refusal}"
+        );
+    }
+}
+
 #[test]
 fn a_move_whose_transfer_breaks_before_the_last_pass_does_not_switch() {
     let mut scene = Scene::new("move");
