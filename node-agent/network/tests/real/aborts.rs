@@ -103,8 +103,8 @@ fn a_silent_machine_loses_its_connections_but_one_that_only_ignores_probes_keeps
     let (mut lost, _server) = connect(&client, &on_dead, &port_of(&on_dead));
 
     // Only the connection's own port passes, as with a hung agent and a NetworkPolicy.
-    let rules = "type filter hook prerouting priority -400; th dport 8471 drop;";
-    hung.space.sh(&format!("nft 'table ip probes {{ chain all {{ {rules} }}; }}'"));
+    let rules = "type filter hook prerouting priority -400; tcp dport 8471 drop; udp dport 8471 drop;";
+    hung.space.sh(&format!("nft 'table ip probes {{ chain rules {{ {rules} }}; }}'"));
     dead.space.sh("ip link set eth0 down");
     one.abort_dead_connections(&[&hung, &dead]);
 
@@ -123,10 +123,10 @@ fn a_pod_that_returns_with_its_address_keeps_only_its_new_connections() {
 
     // The second node sends no notice of the exit, as after a power cut.
     let rules = "type filter hook prerouting priority -400; drop;";
-    two.space.sh(&format!("nft 'table ip off {{ chain all {{ {rules} }}; }}'"));
+    two.space.sh(&format!("nft 'table ip off {{ chain rules {{ {rules} }}; }}'"));
     two.with(async |network| network.disconnect("rebooting").await).unwrap();
     let attempts = "type filter hook output priority 0; tcp dport 8471 counter;";
-    one.space.sh(&format!("nft 'table ip watch {{ chain all {{ {attempts} }}; }}'"));
+    one.space.sh(&format!("nft 'table ip watch {{ chain rules {{ {attempts} }}; }}'"));
     one.abort_dead_connections(&[&two]);
     while one.space.sh("nft list table ip watch").contains("packets 0 ") {
         std::thread::sleep(Duration::from_millis(50));
