@@ -31,6 +31,8 @@ impl ClusterLevel {
     pub const NAMESPACE: &str = "kube-system";
     pub const CONFIG_MAP: &str = "copepod-upgrade";
     pub const KEY: &str = "level";
+    /// The key with the time at which the level was last raised. A cluster that is at its founding level has none.
+    pub const RAISED_AT_KEY: &str = "raisedAt";
     /// The key with the PVCs that the conversion has declared shared, as `NAMESPACE/NAME` separated by spaces.
     pub const SHARED_CLAIMS_KEY: &str = "sharedClaims";
     /// The only user who may write that ConfigMap.
@@ -77,6 +79,8 @@ impl ClusterLevel {
 pub enum Gate {
     /// `letsencrypt on` needs no email address. A leader of 0.5.0 would send the empty one to the CA.
     OptionalAcmeContact,
+    /// Rebalancing moves a single replica off the server's machine. That must not replace the pods that 0.5.0 has placed.
+    SingleReplicaMoves,
     /// Compose services get a longer grace period. An agent of 0.5.0 would also give it to a process that ignores SIGTERM.
     LongerGracePeriod,
     /// Nodes in one subnet encrypt pod traffic by default. An agent of 0.5.0 would keep its plain routes.
@@ -112,6 +116,7 @@ impl Gate {
         Gate::ConfinedGrants,
         Gate::SingleUseServerTokens,
         Gate::OptionalAcmeContact,
+        Gate::SingleReplicaMoves,
         Gate::LongerGracePeriod,
         Gate::IsolatedProjects,
         Gate::PrivatePorts,
@@ -129,6 +134,7 @@ impl Gate {
             Gate::EncryptedSubnets => ClusterLevel(6),
             Gate::HostPathBackups => ClusterLevel(6),
             Gate::UnencryptedBuckets => ClusterLevel(6),
+            Gate::SingleReplicaMoves => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),
             Gate::IsolatedProjects => ClusterLevel(6),

@@ -1,10 +1,12 @@
-//! Chooses the next pod to move, so that replicas that share a node are separated.
+//! Chooses the next pod to move, so that replicas that share a node are separated. With two machines, a single replica
+//! also leaves the one with the server, as the scheduler prefers.
 //!
 //! Evicting a badly placed pod and hoping for the best does not work: its replacement may return to the same node, fit
 //! nowhere, or overload the next node. So each candidate is first moved on a fork, by the real scheduler and by the
 //! controller that would carry out the move (`controllers/src/nodes/rebalancing.rs`).
 //!
-//! Rebalancing ends because every move gives a workload one more node. No move leaves its target short of memory.
+//! Rebalancing ends because every move gives a workload one more node, or the node without the server. No move leaves its
+//! target short of memory.
 
 mod eligibility;
 mod nodes;
@@ -14,14 +16,14 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use copepod_api::{
-    Key, Object, Plan, Request, Timestamp,
+    Gate, Key, Object, Plan, Request, Timestamp,
     k8s_openapi::api::core::v1::Pod,
     rebalancing::{RebalancingMove, is_exempt},
     resource::{DEPLOYMENTS, NODES, PODS},
     time,
 };
 use copepod_controllers::nodes::rebalancing::{can_start_first, start};
-use copepod_scheduler::MeasuredMemory;
+use copepod_scheduler::{MeasuredMemory, node_without_server};
 use copepod_store::View;
 
 pub use self::eligibility::{is_paused, is_watched, wakes};
@@ -59,6 +61,8 @@ struct Candidate<'a> {
     placement: &'a Placement<'a>,
     /// The node that has the most replicas.
     source: &'a str,
+    /// The only node that is a gain, for a single replica.
+    only_target: Option<&'a str>,
 }
 
 impl Rebalancer<'_> {
@@ -91,7 +95,10 @@ impl Rebalancer<'_> {
         let placements: Vec<Placement<'_>> =
             deployments.iter().filter_map(|deployment| self.placement(deployment, &mut plan)).collect();
 
-        let mut candidates: Vec<Candidate<'_>> = placements.iter().filter_map(|it| it.candidate(&nodes)).collect();
+        let mut candidates: Vec<Candidate<'_>> = placements
+            .iter()
+            .filter_map(|it| it.candidate(&nodes).or_else(|| it.beside_server(view, &nodes)))
+            .collect();
         if candidates.is_empty() {
             return plan;
         }
@@ -229,18 +236,37 @@ impl Placement<'_> {
     fn candidate(&self, nodes: &BTreeMap<&str, ActiveNode<'_>>) -> Option<Candidate<'_>> {
         let shared = self.by_node.iter().filter(|(name, pods)| pods.len() > 1 && nodes.contains_key(**name));
         let (source, _) = shared.max_by_key(|(_, pods)| pods.len())?;
-        Some(Candidate { placement: self, source })
+        Some(Candidate { placement: self, source, only_target: None })
+    }
+
+    /// Returns a candidate if the only replica runs beside the server of two machines.
+    fn beside_server<'a>(&'a self, view: &'a View, nodes: &BTreeMap<&str, ActiveNode<'_>>) -> Option<Candidate<'a>> {
+        let target = node_without_server(view)?.key.name();
+        let (source, pods) = self.by_node.iter().next().filter(|_| self.n_pods() == 1)?;
+
+        // An upgrade must replace no pod, so one that an earlier release has placed stays.
+        let is_placed_by_this_release = view.level() >= Gate::SingleReplicaMoves.level()
+            && pods.iter().all(|pod| pod.meta.creation_timestamp >= view.level_raised_at());
+
+        let may_move = *source != target && nodes.contains_key(source) && is_placed_by_this_release;
+        may_move.then_some(Candidate { placement: self, source, only_target: Some(target) })
     }
 }
 
 impl Candidate<'_> {
     fn gains_on(&self, target: &ActiveNode<'_>) -> bool {
-        let has_replica = self.placement.by_node.contains_key(target.object.key.name());
-        !has_replica && target.has_memory_for(self.placement.pod_bytes)
+        let name = target.object.key.name();
+        !self.placement.by_node.contains_key(name)
+            && self.only_target.is_none_or(|only| only == name)
+            && target.has_memory_for(self.placement.pod_bytes)
     }
 
     fn reason(&self) -> String {
         let source = self.source;
+        if self.only_target.is_some() {
+            return format!("node {source} runs the only server, so nothing could replace the pod if that node failed");
+        }
+
         format!("{} of {} replicas share node {source}", self.placement.by_node[source].len(), self.placement.n_pods())
     }
 }

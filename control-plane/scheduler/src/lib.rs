@@ -39,7 +39,7 @@ use crate::{
     weights::OwnedSet,
 };
 
-pub use crate::filters::volume_binding::needs_first_node;
+pub use crate::{filters::volume_binding::needs_first_node, scores::quorum::node_without_server};
 
 const NAME: &str = "default-scheduler";
 

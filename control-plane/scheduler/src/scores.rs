@@ -17,6 +17,7 @@ mod node_pressure;
 mod node_resources;
 pub mod pod_topology_spread;
 pub mod project_volumes;
+pub mod quorum;
 mod taint_toleration;
 
 use std::ops::Deref;
@@ -57,7 +58,7 @@ pub const CHANGING: &[Score] = &[node_resources::score, project_volumes::score];
 /// Scores that count other pods on the node and in its topology domains. They are computed in two parts, so they must
 /// skip the counts for which `SchedulingContext::includes` is false, and `SchedulingContext::shared_domains` must list
 /// all `DomainCounts` that they read.
-pub const AMONG_PODS: &[Score] = &[pod_topology_spread::score, inter_pod_affinity::score];
+pub const AMONG_PODS: &[Score] = &[pod_topology_spread::score, inter_pod_affinity::score, quorum::score];
 
 /// Everything that scores see: what filters see, and more.
 #[derive(Clone, Copy)]
@@ -66,6 +67,8 @@ pub struct SchedulingContext<'a> {
     pub replicas: &'a pod_topology_spread::ReplicaSpreadState,
     pub preferences: &'a PreferredAffinityState,
     pub project_volumes: &'a project_volumes::ProjectVolumeNodes,
+    /// The row of the node that the first replica prefers, because its loss keeps the quorum.
+    pub quorum_row: Option<usize>,
     /// The weight of one pod of the class.
     pub weight: PodWeight,
 }

@@ -35,6 +35,7 @@ pub struct PreFilterState {
     replicas: scores::pod_topology_spread::ReplicaSpreadState,
     preferences: scores::PreferredAffinityState,
     project_volumes: scores::project_volumes::ProjectVolumeNodes,
+    quorum_row: Option<usize>,
     weight: PodWeight,
 }
 
@@ -50,6 +51,7 @@ impl PreFilterState {
             devices: filters::dynamic_resources::DeviceAllocationState::of(view, shape),
             replicas: scores::pod_topology_spread::ReplicaSpreadState::of(table, shape),
             preferences: scores::PreferredAffinityState::of(table, view, shape),
+            quorum_row: scores::quorum::preferred_row(table, view, shape),
             weight: table.weights().of_arriving(shape),
         };
         let spread = filters::pod_topology_spread::TopologySpreadState::of(table, shape, |rule, row| {
@@ -77,6 +79,7 @@ impl PreFilterState {
             replicas: &self.replicas,
             preferences: &self.preferences,
             project_volumes: &self.project_volumes,
+            quorum_row: self.quorum_row,
             weight: self.weight,
         }
     }

@@ -8,6 +8,7 @@ mod heaps;
 mod preemption;
 mod preferences;
 mod pressure;
+mod quorum;
 mod volumes;
 mod weights;
 mod work;

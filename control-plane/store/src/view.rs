@@ -269,6 +269,12 @@ impl View {
         level.map(ClusterLevel).unwrap_or_default()
     }
 
+    /// When an upgrade last raised the level; `None` if none has, or if the previous release did.
+    pub fn level_raised_at(&self) -> Option<Timestamp> {
+        let stored = self.get::<ConfigMap>(ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP)?;
+        stored.data.as_ref()?.get(ClusterLevel::RAISED_AT_KEY)?.parse().ok()
+    }
+
     /// Whether this is a restored copy that must not act on the outside world.
     pub fn is_rehearsal(&self) -> bool {
         let namespace = self.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));

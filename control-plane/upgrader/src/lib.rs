@@ -76,6 +76,7 @@ pub struct ClusterUpgrades {
 struct StoredUpgrade {
     level: ClusterLevel,
     state: UpgradeState,
+    level_raised_at: Option<Timestamp>,
     /// `None` until the state of version 0.1.0 is converted.
     revision: Option<Revision>,
 }
@@ -86,7 +87,12 @@ impl StoredUpgrade {
         let state =
             object.and_then(|object| serde_json::from_str(object.value()["data"][UpgradeState::KEY].as_str()?).ok());
         let revision = object.map(|object| object.revision);
-        StoredUpgrade { level: view.level(), state: state.unwrap_or_default(), revision }
+        StoredUpgrade {
+            level: view.level(),
+            state: state.unwrap_or_default(),
+            level_raised_at: view.level_raised_at(),
+            revision,
+        }
     }
 }
 
@@ -135,7 +141,11 @@ impl ClusterUpgrades {
         let revision = stored.revision.ok_or_else(|| Status::unavailable("the cluster's data is not converted yet"))?;
         let patch = json!({
             "metadata": {"resourceVersion": revision.to_string()},
-            "data": {ClusterLevel::KEY: stored.level.to_string(), UpgradeState::KEY: state},
+            "data": {
+                ClusterLevel::KEY: stored.level.to_string(),
+                ClusterLevel::RAISED_AT_KEY: stored.level_raised_at,
+                UpgradeState::KEY: state,
+            },
         });
         let user = User::system(ClusterLevel::WRITER);
         let request = Request::merge::<ConfigMap>(&user, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch);
@@ -151,7 +161,8 @@ impl ClusterUpgrades {
     /// Raises the cluster level.
     async fn finalize(&self, stored: StoredUpgrade, level: ClusterLevel) -> StatusResult<()> {
         let state = UpgradeState { is_held: false, ready_since: None, ..stored.state };
-        self.write(&StoredUpgrade { level, state, ..stored }).await?;
+        let level_raised_at = if level > stored.level { Some(Timestamp::now()) } else { stored.level_raised_at };
+        self.write(&StoredUpgrade { level, state, level_raised_at, ..stored }).await?;
         tracing::info!(%level, "the upgrade is finalized");
         Ok(())
     }

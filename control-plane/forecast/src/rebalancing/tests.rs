@@ -9,6 +9,7 @@ use copepod_api::{
         apps::v1::Deployment,
         core::v1::{ConfigMap, Node, Pod},
     },
+    node::restriction::{NODE_SERVICE_USER, SEEN_AT_ANNOTATION},
     rebalancing::{MOVE_ANNOTATION, REBALANCE_ANNOTATION},
     reboots::{RebootRequest, RollingReboot},
     resource::{DEPLOYMENTS, PODS},
@@ -82,6 +83,50 @@ fn pods_stay_if_a_move_would_do_harm_or_gain_nothing() {
         assert!(!scene.will_separate("web"), "{workload}");
         assert_eq!(scene.run(HOUR), 0, "{workload}");
     }
+}
+
+#[test]
+fn a_single_replica_leaves_the_server_of_two_machines() {
+    for (text, places) in [
+        ("deployment web 1 | node n2", "n2"),
+        ("deployment web 2 | node n2", "n1 n2"),
+        ("deployment web 1 | node n2 | node n3", "n1"),
+        ("deployment web 1 local=n1 | node n2", "n1"),
+        ("deployment web 1 pinned=n1 | node n2", "n1"),
+        ("deployment web 1 recreate | node n2", "n1"),
+    ] {
+        let mut scene = Scene::with_server_on_n1(text);
+        scene.raise_level(None);
+
+        assert_eq!(scene.run(HOUR), usize::from(places != "n1"), "{text}");
+        assert_eq!(scene.cluster.places("web"), places, "{text}");
+        assert!(scene.cluster.seen["web"].fewest_ready >= 1, "{text}");
+    }
+}
+
+#[test]
+fn a_single_replica_stays_if_the_other_machine_is_short_of_memory() {
+    let mut scene = Scene::with_server_on_n1("deployment a 1 | node n2 | deployment b 1 pinned=n2");
+    scene.raise_level(None);
+    scene.measure([2 * GIB, 5 * GIB]);
+
+    assert_eq!(scene.run(HOUR), 0);
+}
+
+#[test]
+fn an_upgrade_moves_no_single_replica_but_one_returns_after_a_drain() {
+    let mut scene = Scene::with_server_on_n1("deployment old 1 | node n2 | deployment web 1");
+    assert_eq!(scene.run(HOUR), 0);
+    scene.raise_level(Some(scene.cluster.now));
+    assert_eq!(scene.run(HOUR), 0);
+    assert_eq!([scene.cluster.places("old"), scene.cluster.places("web")], ["n1", "n2"]);
+
+    scene.cluster.start_drain("n2", &DrainRequest::default());
+    assert_eq!(scene.cluster.finish_drain()["n2"].state, DrainState::Drained);
+    scene.cluster.patch_node("n2", json!({"spec": {"unschedulable": null}}));
+
+    assert_eq!(scene.run(HOUR), 1);
+    assert_eq!([scene.cluster.places("old"), scene.cluster.places("web")], ["n1", "n2"]);
 }
 
 #[test]
@@ -348,6 +393,33 @@ impl Scene {
             seen.fewest_ready = cluster.view.count_in(&PODS, Some(name.as_str()));
         }
         Scene { cluster, measured_memory: MeasuredMemory::default() }
+    }
+
+    fn with_server_on_n1(text: &str) -> Scene {
+        let mut scene = Scene::of("node n1", 1);
+        let seen_at = json!({"metadata": {"annotations": {SEEN_AT_ANNOTATION: "192.0.2.1"}}});
+        scene.cluster.submit(&[Request::merge::<Node>(&User::system(NODE_SERVICE_USER), "", "n1", seen_at)]);
+        scene.cluster.submit(&[create(json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {"namespace": "default", "name": "kubernetes"},
+            "addressType": "IPv4",
+            "endpoints": [{"addresses": ["192.0.2.1"]}],
+        }))]);
+
+        scene.cluster.add(text);
+        for (name, seen) in &mut scene.cluster.seen {
+            seen.fewest_ready = scene.cluster.view.count_in(&PODS, Some(name.as_str()));
+        }
+        scene
+    }
+
+    /// Without a time, the cluster is like one that was created at the newest level.
+    fn raise_level(&mut self, at: Option<Timestamp>) {
+        let data = json!({ClusterLevel::KEY: ClusterLevel::NEWEST.to_string(), ClusterLevel::RAISED_AT_KEY: at});
+        let (user, patch) = (User::system(ClusterLevel::WRITER), json!({"data": data}));
+        let request = Request::merge::<ConfigMap>(&user, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP, patch);
+        self.cluster.submit(&[request]);
     }
 
     /// Returns a cluster in which a replacement is starting on `n2`.

@@ -56,6 +56,10 @@ impl ReplicaSpreadState {
         replicas
     }
 
+    pub fn on(&self, row: usize) -> i64 {
+        self.nodes.get(row).copied().unwrap_or(0)
+    }
+
     pub fn placed(&mut self, row: usize) {
         self.add(row, 1);
     }
@@ -79,7 +83,7 @@ fn price(weight: i64, neighbours: i64) -> i64 {
 pub fn score(context: &SchedulingContext<'_>, row: usize) -> i64 {
     let mut price_of_all = 0;
     if context.count_scope != CountScope::Domain {
-        price_of_all += price(NODE, context.replicas.nodes.get(row).copied().unwrap_or(0));
+        price_of_all += price(NODE, context.replicas.on(row));
     }
     if let Some(zones) = context.replicas.zones.as_ref().filter(|zones| context.includes(zones)) {
         price_of_all += price(ZONE_WEIGHT, zones.count(row).unwrap_or(0));
