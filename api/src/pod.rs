@@ -5,6 +5,7 @@ pub mod node_affinity;
 pub mod obstacles;
 pub mod pull_policy;
 pub mod resource_requests;
+pub mod site_check;
 pub mod status;
 pub mod sysctl;
 pub mod volumes;

@@ -268,6 +268,7 @@ impl LowerLayers {
         );
         let parts = WorkerParts {
             node: node.clone(),
+            view: view.clone(),
             admission: NodeAdmission::new(&node.name, &node.allocatable, sysctls, api.clone()),
             host_ports: Default::default(),
             limiter: match config.settings.runtime() {

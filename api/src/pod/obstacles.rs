@@ -7,6 +7,7 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
+use super::site_check;
 pub use crate::failure_kinds::{PullFailureKind, VolumeFailureKind};
 use crate::kubernetes_messages;
 
@@ -74,9 +75,11 @@ impl StartObstacle {
     }
 }
 
-/// Whether a type of condition is one of this module. Only the pod's agent writes those.
+/// Whether a type of condition is one of this module or of `site_check`. Only the pod's agent writes those.
 pub fn is_obstacle_condition(type_: &str) -> bool {
-    type_.starts_with(IMAGE_CONDITION_PREFIX) || type_.starts_with(VOLUME_CONDITION_PREFIX)
+    [IMAGE_CONDITION_PREFIX, VOLUME_CONDITION_PREFIX, site_check::CONDITION_PREFIX]
+        .iter()
+        .any(|prefix| type_.starts_with(prefix))
 }
 
 /// Whether the pod's node keeps it from starting, because another pod of its workload writes to one of its volumes.

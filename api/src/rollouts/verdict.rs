@@ -18,6 +18,7 @@ use crate::{
     compose::{self, tasks},
     pod::{
         obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
+        site_check::SiteCheckFailure,
         status,
     },
     resource::{DAEMON_SETS, DEPLOYMENTS, JOBS, STATEFUL_SETS},
@@ -241,6 +242,7 @@ pub enum PodDelay<'a> {
         /// Whether the container has crashed too often to recover.
         keeps_crashing: bool,
     },
+    SiteFails(SiteCheckFailure<'a>),
     NotReady,
 }
 
@@ -266,7 +268,7 @@ impl<'a> PodDelay<'a> {
                 obstacle: StartObstacle::of(pod, container),
                 keeps_crashing: keeps_crashing(pod, container),
             },
-            None => PodDelay::NotReady,
+            None => SiteCheckFailure::of(pod).map_or(PodDelay::NotReady, PodDelay::SiteFails),
         })
     }
 
@@ -284,7 +286,7 @@ impl<'a> PodDelay<'a> {
             {
                 RolloutOutlook::Stuck
             }
-            PodDelay::Waiting { .. } | PodDelay::NotReady => RolloutOutlook::Waits,
+            PodDelay::Waiting { .. } | PodDelay::SiteFails(_) | PodDelay::NotReady => RolloutOutlook::Waits,
         }
     }
 
@@ -317,6 +319,7 @@ impl fmt::Display for PodDelay<'_> {
                 };
                 f.write_str(format!("is waiting: {reason} {}", obstacles::waiting_message(container)).trim_end())
             }
+            PodDelay::SiteFails(failure) => write!(f, "does not take over: {}", failure.message),
             PodDelay::NotReady => f.write_str("is not ready yet"),
         }
     }

@@ -168,6 +168,13 @@ pub fn judge(objects: &dyn WorkloadObjects, key: &Key, now: Timestamp) -> Option
             let name = object.key.name();
             let (pod, container) = (name.to_owned(), crashing.unwrap_or_default().to_owned());
             verdict = WorkloadVerdict { outlook, reason: format!("pod {name} {delay}"), pod, container, ..verdict };
+        } else if verdict.pod.is_empty()
+            && rollout_failure(workload).is_some()
+            && let PodDelay::SiteFails(_) = delay
+        {
+            // A missed deadline does not say which response the pod gave.
+            verdict.pod = object.key.name().to_owned();
+            verdict.reason = format!("{} Pod {} {delay}", verdict.reason, verdict.pod);
         }
     }
     Some(verdict)

@@ -2,6 +2,7 @@
 
 mod grpc;
 mod http;
+pub mod site;
 
 use std::time::Duration;
 

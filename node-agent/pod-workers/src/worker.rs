@@ -20,8 +20,9 @@ use std::{
 use copepod_api::{
     Timestamp,
     compose::tasks,
-    pod::{resource_requests::ResourceAmounts, volumes},
+    pod::{resource_requests::ResourceAmounts, site_check, volumes},
 };
+use copepod_assignments::NodeViewReader;
 use copepod_base::task;
 use copepod_cluster_client::{EventRecorder, PodStatusReport, ReportDelay, StatusManager};
 use copepod_host::{NodeInfo, container_logs::directories, eviction, pod_ref, workload_of};
@@ -29,7 +30,7 @@ use copepod_image_manager::ImageManager;
 use copepod_interfaces::{ContainerImageConfig, PodRef, RuntimeBackend, SandboxState};
 use copepod_pods::{
     DesiredPod, ObservedImage as ImageSeen, ObservedPod, ObservedSandbox, PodFailure, VolumeSetup, is_beginning, next,
-    resize, spec, status,
+    resize, site_check::SiteCheck, spec, status,
 };
 use copepod_volumes::PreparedVolumes;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodStatus};
@@ -62,6 +63,7 @@ pub use self::{
 /// What a worker carries its actions out with, and reports to. Only workers and their manager see this.
 pub struct WorkerParts {
     pub node: Arc<NodeInfo>,
+    pub view: NodeViewReader,
     pub admission: NodeAdmission,
     pub host_ports: HostPortClaims,
     pub limiter: Arc<StartLimiter>,
@@ -177,6 +179,11 @@ impl PodWorker {
         )
         .await;
         self.observed = supervision::with_orders(recovered, &self.observed);
+        for name in previous_status.iter().flat_map(site_check::passed) {
+            if let Some(seen) = self.observed.containers.get_mut(name) {
+                seen.site_check = SiteCheck::Passed;
+            }
+        }
         self.observed.previous_status = previous_status.map(Box::new);
         self.observed.accepted_at.get_or_insert_with(Timestamp::now);
         self.observed.restart_wait_max = Some(self.parts.node.settings.max_container_restart_period);

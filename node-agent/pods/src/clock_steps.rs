@@ -3,7 +3,10 @@
 
 use copepod_api::{Timestamp, time};
 
-use crate::observed::{ObservedContainer, ObservedImage, ObservedPod, ObservedSandbox, VolumeSetup};
+use crate::{
+    observed::{ObservedContainer, ObservedImage, ObservedPod, ObservedSandbox, VolumeSetup},
+    site_check::SiteCheck,
+};
 
 impl ObservedPod {
     /// Starts the timers again that began after `now`. To be called before each decision.
@@ -34,6 +37,9 @@ impl ObservedContainer {
         restart(failures.map(|failure| failure.as_mut().map(|failure| &mut failure.at)), now);
         let others = [&mut self.image_changed_at, &mut self.registry_checked_at, &mut self.stopped_since];
         restart(others.map(Option::as_mut), now);
+        if let SiteCheck::Failing { since, .. } = &mut self.site_check {
+            restart([Some(since)], now);
+        }
         for probe in self.probes.values_mut() {
             restart([probe.last_at.as_mut(), probe.counted_at.as_mut()], now);
         }

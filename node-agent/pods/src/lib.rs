@@ -19,6 +19,7 @@ pub mod observed;
 pub mod probe;
 pub mod qos;
 pub mod resize;
+pub mod site_check;
 pub mod spec;
 pub mod status;
 pub mod tasks;

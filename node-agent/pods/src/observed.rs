@@ -24,6 +24,7 @@ use crate::{
     ActionKey,
     action::PodFailure,
     probe::{ProbeKind, ProbeRecord},
+    site_check::SiteCheck,
     spec,
 };
 
@@ -185,6 +186,7 @@ pub struct ObservedContainer {
     /// The number of short runs in a row, which the back-off and the restart limit depend on.
     pub ends: u32,
     pub probes: BTreeMap<ProbeKind, ProbeRecord>,
+    pub site_check: SiteCheck,
     pub stop: Option<StopRecord>,
     /// When the stop began that ended the newest run.
     pub stopped_since: Option<Timestamp>,

@@ -5,6 +5,7 @@ use copepod_api::{
     compose::tasks::RESTART_LIMIT_REACHED,
     pod::{
         obstacles::{self, StartObstacle},
+        site_check,
         status::terminated,
     },
 };
@@ -23,7 +24,9 @@ use crate::{
         AttemptFailure, ContainerTermination, ImageDownload, ObservedContainer, ObservedImage, ObservedSandbox,
         RunState, VolumeSetup, seen,
     },
-    resize, spec,
+    resize,
+    site_check::SiteCheck,
+    spec,
     tasks::{self, TaskEnding},
 };
 
@@ -513,7 +516,7 @@ fn conditions(
         .collect()
 }
 
-/// The kinds of the failures of volumes and pulls, and the progress of long pulls.
+/// The kinds of the failures of volumes and pulls, the progress of long pulls, and the checks of sites.
 fn obstacle_conditions(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> Vec<PodCondition> {
     let has_volume =
         |name: &str| pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|it| it.name == name);
@@ -528,7 +531,12 @@ fn obstacle_conditions(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> Vec
     let downloads = observed.containers.iter().filter_map(|(name, seen)| {
         Some((obstacles::image_condition(name), no(obstacles::PULLING, &format!("{}%", seen.download?.percent()))))
     });
-    let all = all.map(|(type_, reason)| (type_, no(reason, ""))).chain(downloads);
+    let site_checks = observed.containers.iter().filter_map(|(name, seen)| match &seen.site_check {
+        SiteCheck::Untried => None,
+        SiteCheck::Failing { message, .. } => Some((site_check::condition_type(name), no("SiteFails", message))),
+        SiteCheck::Passed => Some((site_check::condition_type(name), yes())),
+    });
+    let all = all.map(|(type_, reason)| (type_, no(reason, ""))).chain(downloads).chain(site_checks);
     all.map(|(type_, said)| condition(&type_, said, pod, observed, now)).collect()
 }
 

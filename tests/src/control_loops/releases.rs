@@ -14,6 +14,7 @@ mod rollbacks;
 mod single_files;
 mod stops;
 mod stored_content;
+mod takeovers;
 mod template_pins;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -268,6 +268,7 @@ pub const CRATES: &[CrateRule] = &[
         "pod-workers",
         &[
             "api",
+            "routes",
             "base",
             "transport",
             "pods",

@@ -5,6 +5,7 @@ mod dependencies;
 mod former_writer;
 pub mod host_paths;
 pub mod stale_pods;
+pub(super) mod takeover;
 
 use std::sync::Arc;
 

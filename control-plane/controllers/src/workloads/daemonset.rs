@@ -31,6 +31,7 @@ use crate::{
     controller_refs::{self, ClaimedObjects},
     pods, requests, time,
     workloads::{
+        compose::takeover,
         controller_revisions::{TemplateRevision, TemplateRevisions},
         pod_creation, replica_failure,
         replicas::{self, to_i32},
@@ -142,6 +143,8 @@ fn create(plan: &mut Plan, work: &DaemonSetContext<'_>, revision: &TemplateRevis
         pod_creation::names(work.view, work.set, work.set.key().name()).take(draft.create.len()).collect();
     for (node, name) in draft.create.iter().zip(&names) {
         let mut object = pod::for_node(work.set, template, revision, node);
+        let is_old = |other: &Object| other.meta.labels.get(pod::HASH) != Some(revision.hash.as_str());
+        takeover::mark_daemon(work.view, work.set.object(), is_old, &mut object);
         set_field(&mut object, ["metadata", "name"], json!(name));
         plan.push(Request::of::<Pod>(
             work.user,

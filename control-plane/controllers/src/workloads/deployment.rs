@@ -23,7 +23,7 @@ use copepod_api::{
 use copepod_store::{View, WatchEvent, WatchEventKind};
 
 use self::rollout::DeploymentRollout;
-pub(super) use self::rollout::stop_first::prefer_prefetching_node;
+pub(super) use self::{revision::REVISION_HISTORY, rollout::stop_first::prefer_prefetching_node};
 use crate::{
     Controller,
     controller_refs::{self, ClaimedObjects},

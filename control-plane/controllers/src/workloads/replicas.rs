@@ -294,6 +294,7 @@ fn create_missing<S: ReplicaKind>(
         controller_refs::controller_of(view, set.object()).filter(|_| writers::is_of_deployment(set.object()));
     writers::mark_pod(deployment.unwrap_or(set.object()), &mut object);
     compose::mark_first_start(view, set.object(), &mut object);
+    compose::takeover::mark_replica(view, set.object(), &mut object);
     compose::drop_joining_affinity(view, set.object(), &mut object);
     super::deployment::prefer_prefetching_node(set.object(), &mut object);
     let names: Vec<String> = pod_creation::names(view, set, set.key().name()).take(missing.min(burst)).collect();

@@ -168,7 +168,7 @@ fn request(target: &ProbeUrl, asked: &[(String, String)], keeps_host: bool) -> R
 ///
 /// Many health endpoints are a line of shell, so it tolerates what those do: they respond before they are asked, and
 /// close the connection without the empty line that ends the head.
-async fn exchange(
+pub async fn exchange(
     stream: impl Stream,
     request: Request<Empty<Bytes>>,
 ) -> Result<(ProbeResponse, Option<String>), String> {

@@ -2,13 +2,15 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use copepod_api::{Timestamp, compose::VOLUME_NOT_UPDATED};
+use copepod_api::{Timestamp, compose::VOLUME_NOT_UPDATED, pod::site_check};
 use copepod_base::task;
 use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
     ActionKey, ObservedImage as ImageSeen, PodAction, PodFailure, ProbeKind, RunResources, next,
     observed::{LifecycleHookState, StopRecord},
-    resize, spec, termination,
+    resize,
+    site_check::SiteCheck,
+    spec, termination,
 };
 use copepod_volumes::PreparedVolumes;
 use futures::FutureExt;
@@ -253,6 +255,12 @@ impl PodWorker {
         let Some((id, wanted)) = self.running(&container) else { return };
         let (parts, pod, ips) = (self.parts.clone(), self.pod_ref.clone(), self.ips());
         let cgroup = cgroup_parent(&parts.node.cgroup, &self.pod);
+
+        // A container that an agent of 0.5.0 has started is ready without having passed.
+        let seen = self.seen(&container);
+        let is_untested = kind == ProbeKind::Readiness && seen.site_check != SiteCheck::Passed && !seen.ready(&wanted);
+        let site_pod = (is_untested && site_check::applies(&self.pod, &wanted)).then(|| self.pod.clone());
+
         self.carry_out(key, async move {
             let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);
             let running = RunningContainer { node, runtime, events, pod: &pod, wanted: &wanted, id: &id, ips: &ips };
@@ -264,7 +272,15 @@ impl PodWorker {
                 }
                 None => ContainerProbeResult::Passed,
             };
-            PodActionOutcome::Probed { container, kind, id, answer }
+            let site = match site_pod.filter(|_| answer == ContainerProbeResult::Passed) {
+                Some(pod) => {
+                    let view = parts.view.current();
+                    // Boxed, because the future is large and few probes need it.
+                    Some(Box::pin(probes_and_hooks::site::compare(&running, &pod, view.network())).await)
+                }
+                None => None,
+            };
+            PodActionOutcome::Probed { container, kind, id, answer, site }
         });
     }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use copepod_api::Timestamp;
 use copepod_interfaces::{ContainerImageConfig, Exit, PullError};
-use copepod_pods::{ActionKey, ImageDownload, PodFailure, ProbeKind, RunResources, RunSetup};
+use copepod_pods::{
+    ActionKey, ImageDownload, PodFailure, ProbeKind, RunResources, RunSetup, site_check::SiteComparison,
+};
 use copepod_volumes::{PreparedVolumes, VolumeError};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -112,6 +114,8 @@ pub enum PodActionOutcome {
         kind: ProbeKind,
         id: String,
         answer: ContainerProbeResult,
+        /// Present if the port is open, and the check of the site has yet to pass.
+        site: Option<SiteComparison>,
     },
     Nothing,
 }

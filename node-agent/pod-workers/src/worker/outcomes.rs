@@ -8,7 +8,12 @@ use copepod_base::task;
 use copepod_interfaces::{ContainerImageConfig, PullError, StartError};
 use copepod_pods::{
     ActionKey, AttemptFailure, ContainerRun, ObservedImage as ImageSeen, ObservedSandbox, ProbeKind, RunResources,
-    RunSetup, RunState, VolumeSetup, next, observed::LifecycleHookState, spec, status::full_name, tasks,
+    RunSetup, RunState, VolumeSetup, next,
+    observed::LifecycleHookState,
+    site_check::{SiteCheck, SiteComparison},
+    spec,
+    status::full_name,
+    tasks,
 };
 use copepod_volumes::{PreparedVolumes, VolumeError};
 
@@ -118,7 +123,8 @@ impl PodWorker {
                 }
                 done.err()
             }
-            PodActionOutcome::Probed { container, kind, id, answer } => {
+            PodActionOutcome::Probed { container, kind, id, answer, site } => {
+                let answer = site.map_or(answer, |site| self.site_compared(&container, &id, site, now));
                 self.probed(&container, kind, &id, answer, now);
                 None
             }
@@ -319,6 +325,20 @@ impl PodWorker {
                 seen.resize_failure = Some(AttemptFailure::again(seen.resize_failure.as_ref(), "Error", message, now));
                 self.warn(name, "ResizeError", text);
             }
+        }
+    }
+
+    /// Records a round of a site's check, and returns the result of the readiness probe that it was part of.
+    fn site_compared(&mut self, name: &str, id: &str, site: SiteComparison, now: Timestamp) -> ContainerProbeResult {
+        let pod = self.pod.clone();
+        let seen = self.seen(name);
+        if let Some((_, started)) = seen.running().filter(|(run, _)| run.id == id) {
+            seen.site_check = seen.site_check.after(site, &pod, started, now);
+        }
+
+        match &seen.site_check {
+            SiteCheck::Failing { message, .. } => ContainerProbeResult::Failed(message.clone()),
+            SiteCheck::Untried | SiteCheck::Passed => ContainerProbeResult::Passed,
         }
     }
 

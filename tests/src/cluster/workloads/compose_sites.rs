@@ -1,8 +1,9 @@
-//! A Compose site whose labels configure the gateway.
+//! Compose sites: labels that configure the gateway, and releases without a health check.
 
 use std::{fs, process::Command};
 
 use k8s_openapi::ByteString;
+use serde_json::json;
 
 use crate::cluster::harness::{BUSYBOX, LabCluster, text};
 
@@ -71,4 +72,56 @@ fn a_site_has_its_redirect_path_and_password_in_the_file() {
     cluster.ok(&["stop", "web"]);
     let page = "503 Service Unavailable: this site is not available right now; please try again later";
     cluster.until("visitors get the plain page", || visit("https://shop.test/page").trim() == page);
+}
+
+/// A site without a health check, whose only page responds with this status.
+fn site_with_status(status: u16) -> String {
+    let page = format!("#!/bin/sh\necho 'Status: {status} Any'; echo; echo {status}\n");
+    let start = "busybox mkdir /cgi-bin; echo \"$$0\" >/cgi-bin/page; busybox chmod +x /cgi-bin/page; \
+                 exec busybox httpd -f -h /";
+    let service = json!({
+        "image": BUSYBOX, "expose": [80], "stop_grace_period": "0s", "entrypoint": ["sh", "-c", start, page],
+        "x-copepod": {"host": "shop.test/cgi-bin/page"},
+    });
+    json!({"name": "shop", "services": {"web": service}}).to_string()
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_release_that_responds_with_errors_replaces_only_pods_that_fail_too() {
+    let cluster = LabCluster::up(1, 2);
+    let directory = cluster.directory().join("shop");
+    fs::create_dir_all(&directory).expect("created");
+    let apply = |status: u16, flag: &str| {
+        fs::write(directory.join("compose.yaml"), site_with_status(status)).expect("written");
+        cluster.try_run(&["apply", flag, "-f", directory.to_str().expect("a plain path")])
+    };
+    let deploy = |status: u16| {
+        let output = apply(status, "--wait");
+        assert!(output.status.success(), "{output:?}");
+    };
+    let route = format!("::{}:", cluster.node_address("n1"));
+    let visit = || {
+        let mut curl = Command::new("curl");
+        curl.args(["-sk", "--noproxy", "*", "--max-time", "30", "--connect-to", &route]);
+        text(&curl.arg("https://shop.test/cgi-bin/page").output().expect("curl is installed")).trim().to_owned()
+    };
+
+    deploy(500);
+    deploy(501);
+    deploy(404);
+    cluster.until("the fix serves", || visit() == "404");
+
+    const FAILURE: &str = "GET shop.test/cgi-bin/page returned status 502, unlike in an old pod";
+    assert!(apply(502, "--no-wait").status.success());
+    cluster.until("the new pod is held", || cluster.get(&["pods"]).to_string().contains(FAILURE));
+    cluster.until("apply fails with the status", || {
+        let output = apply(502, "--timeout=3s");
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains(FAILURE)
+    });
+    assert_eq!(visit(), "404");
+
+    deploy(200);
+    cluster.until("the next fix serves", || visit() == "200");
 }
