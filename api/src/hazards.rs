@@ -40,6 +40,7 @@ pub enum HazardKind {
     DropsInput,
     LosesVariable,
     DeletesBackups,
+    DeletesImage,
     ReplacesCertificates,
     OtherCluster,
     Reverts,

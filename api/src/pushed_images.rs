@@ -33,6 +33,12 @@ pub const BUILT_AT: &str = "copepod.io/built-at";
 /// It has no meaning once the tag has another manifest.
 pub const PUSHED_FROM: &str = "copepod.io/pushed-from";
 
+/// The annotation `MANIFEST:PROJECT` of a tag whose last push a release has used. The next push removes it.
+pub const RELEASED: &str = "copepod.io/released";
+
+/// Responds to a node with the digests of the images of all kept releases, as a list.
+pub const RELEASED_IMAGES_PATH: &str = "/copepod/v1/released-images";
+
 /// How many digits of the digest the tag of a pin ends in, and how long a tag may be.
 const PIN_DIGITS: usize = 12;
 pub(crate) const TAG_MAX: usize = 128;
@@ -119,10 +125,14 @@ impl PushedImage {
         self.status.nodes.iter().find(|keeper| keeper.name == node)
     }
 
+    /// Returns whether a reference to this tag or pin has its present content.
+    pub fn has_content_of(&self, reference: &str) -> bool {
+        reference.split_once('@').is_none_or(|(_, digest)| digest == self.spec.manifest)
+    }
+
     /// Whether a container with this `image` means this one. A digest beside the tag has to match too.
     pub fn is_meant_by(&self, image: &str) -> bool {
-        complete_name(image).is_some_and(|name| name == self.spec.image)
-            && image.split_once('@').is_none_or(|(_, digest)| digest == self.spec.manifest)
+        complete_name(image).is_some_and(|name| name == self.spec.image) && self.has_content_of(image)
     }
 }
 
@@ -170,6 +180,16 @@ pub fn unpinned(reference: &str) -> Option<(&str, &str)> {
     let (named, manifest) = reference.split_once('@')?;
     let named = named.strip_suffix(manifest.strip_prefix("sha256:")?.get(..PIN_DIGITS)?)?;
     Some((named.strip_suffix("--").or(named.strip_suffix(':'))?, manifest))
+}
+
+/// Returns the project that has last released a tag, unless the tag has changed since.
+pub fn released_by(tag: &Object) -> Option<&str> {
+    tag.meta.annotations.get(RELEASED)?.strip_prefix(&PushedImage::of(tag).spec.manifest)?.strip_prefix(':')
+}
+
+/// Returns the key of the tag that a reference uses, directly or through a pin.
+pub fn tag_key_of(namespace: &str, reference: &str) -> Option<Key> {
+    key_of(namespace, unpinned(reference).map_or(reference, |(image, _)| image))
 }
 
 /// The images of a pod's containers and volumes.

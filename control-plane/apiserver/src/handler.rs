@@ -41,7 +41,7 @@ use crate::{
     frontend::ApiFrontend,
     login,
     monitoring::{component_status, health, metrics::RequestLabels},
-    nodes::{image_digests, image_volumes, logs, proxy, resource_metrics, streams},
+    nodes::{image_digests, image_volumes, logs, proxy, released_images, resource_metrics, streams},
     objects::{list, node_leases, read, watch, watch_websocket, write},
     openapi, project_changes, reboots,
     request_line::RequestLine,
@@ -197,7 +197,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         route @ (ApiRoute::Transactions(_) | ApiRoute::Login) => {
             Box::pin(answer_transaction_or_login(front, request, user, &view, route, counted)).await
         }
-        route @ (ApiRoute::ImageDigests | ApiRoute::ImageVolumes) => {
+        route @ (ApiRoute::ImageDigests | ApiRoute::ImageVolumes | ApiRoute::ReleasedImages) => {
             Box::pin(answer_image_query(front, request, &user, &view, route, counted)).await
         }
         ApiRoute::Acme(route) => Box::pin(answer_acme(front, request, &user, &view, route, counted)).await,
@@ -274,10 +274,10 @@ async fn answer_image_query(
     let seat = front.fairness.seat(view, user, &AccessRequest::Path { verb, path: request.uri().path() }).await?;
     counted.class = Some(seat.class());
 
-    if is_for_digests {
-        image_digests::answer(front, request, user).await
-    } else {
-        image_volumes::answer(front, request, user).await
+    match route {
+        ApiRoute::ImageDigests => image_digests::answer(front, request, user).await,
+        ApiRoute::ImageVolumes => image_volumes::answer(front, request, user).await,
+        _ => released_images::answer(front, user).await,
     }
 }
 

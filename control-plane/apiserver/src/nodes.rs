@@ -10,6 +10,7 @@ pub(crate) mod logs;
 mod masked_logs;
 pub(crate) mod proxy;
 pub(crate) mod pull_secrets;
+pub(crate) mod released_images;
 pub(crate) mod resource_metrics;
 pub(crate) mod spdy;
 pub(crate) mod streams;

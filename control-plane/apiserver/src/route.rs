@@ -63,6 +63,7 @@ pub enum ApiRoute {
     Audit,
     ImageDigests,
     ImageVolumes,
+    ReleasedImages,
     /// An object or a collection at a past moment.
     Past(String, RequestInfo),
 }
@@ -148,6 +149,7 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["manifests"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Manifests)),
         ["image-digests"] => return Ok(ApiRoute::ImageDigests),
         ["image-volumes"] => return Ok(ApiRoute::ImageVolumes),
+        ["released-images"] => return Ok(ApiRoute::ReleasedImages),
         ["usage"] => return Ok(ApiRoute::Transactions(TxnEndpoint::Usage)),
         ["audit"] => return Ok(ApiRoute::Audit),
         ["acme"] => return Ok(ApiRoute::Acme(AcmeRoute::Setting)),

@@ -130,6 +130,7 @@ pub const ALL: &[Controller] = &[
     nodes::podgc::CONTROLLER,
     nodes::well_known::CONTROLLER,
     nodes::image_keepers::CONTROLLER,
+    nodes::image_tags::CONTROLLER,
     cleanup::garbage_collector::CONTROLLER,
     cleanup::namespace::CONTROLLER,
     cleanup::release_parts::CONTROLLER,

@@ -3,6 +3,7 @@
 pub mod drain;
 pub mod image_keepers;
 pub mod image_pins;
+pub mod image_tags;
 pub mod node_lifecycle;
 pub mod outage_records;
 pub mod podgc;

@@ -6,6 +6,7 @@
 mod deleted_claims;
 mod deletes_data;
 mod detaches_data;
+mod images;
 mod isolation;
 mod nodes;
 mod ports;
@@ -29,6 +30,7 @@ const RULES: &[fn(&WriteReview) -> Vec<Hazard>] = &[
     deletes_data::find,
     detaches_data::find,
     deleted_claims::find,
+    images::of_deletions,
 
     // Writers.
     second_writer::hazards,

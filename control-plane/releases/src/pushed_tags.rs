@@ -3,16 +3,18 @@
 //! A tag is shared, and an apply without a build releases whatever it means. So `apply --build` pushes only a pin, and
 //! the tag moves in the transaction that rolls the release out. A rollback moves it back in the same way. In both cases
 //! the tag stays if somebody has pushed another image to it, because that image is waiting for the next apply.
+//!
+//! A release also marks the tags whose pushes it uses. Only a marked tag is deleted when nothing needs it any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     CollectMap, Key, Patch, Request, RequestAction,
-    pushed_images::{self, PushedImage, PushedImageSpec},
+    pushed_images::{self, PushedImage, PushedImageSpec, RELEASED},
     releases::{ReleaseCause, ReleaseHistory, ReleaseSpec},
 };
 use copepod_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{images, records};
 
@@ -41,10 +43,27 @@ pub fn move_tags(view: &View, namespace: &str, history: &ReleaseHistory, spec: &
             Some(current) => spec.builds.get(&name) == Some(&current) || reverted.contains(&(name.clone(), current)),
         };
         if moves && let Some(source) = images::pushed_source(view, namespace, reference) {
-            requests.extend(write_tag(view, key, name, PushedImage::of(&source)));
+            requests.extend(write_tag(view, key, name, PushedImage::of(&source), &spec.project));
         }
     }
     requests
+}
+
+/// Returns the requests that mark the tags whose last push `spec` uses. They go before those of `move_tags`.
+pub(crate) fn mark_tags(view: &View, namespace: &str, spec: &ReleaseSpec) -> Vec<Request> {
+    let mut requests = BTreeMap::new();
+    for reference in spec.images() {
+        let Some(tag) = pushed_images::tag_key_of(namespace, reference).and_then(|key| view.object(&key)) else {
+            continue;
+        };
+
+        let image = PushedImage::of(tag);
+        if image.has_content_of(reference) && pushed_images::released_by(tag) != Some(&spec.project) {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": mark(&image.spec, &spec.project)}}));
+            requests.insert(&tag.key, records::request(tag.key.clone(), RequestAction::Patch { patch }));
+        }
+    }
+    requests.into_values().collect()
 }
 
 /// Returns `ReleaseSpec::builds` for `ReleaseOrder::built`.
@@ -81,15 +100,20 @@ fn reverted_pushes(history: &ReleaseHistory, spec: &ReleaseSpec) -> BTreeSet<(St
     reverted
 }
 
+fn mark(image: &PushedImageSpec, project: &str) -> Value {
+    json!({RELEASED: format!("{}:{project}", image.manifest)})
+}
+
 /// The requests have no precondition, because a node that reports its copy must not make a release fail.
-fn write_tag(view: &View, key: Key, name: String, source: PushedImage) -> [Request; 2] {
+fn write_tag(view: &View, key: Key, name: String, source: PushedImage, project: &str) -> [Request; 2] {
     let PushedImage { spec, status } = source;
     let spec = PushedImageSpec { image: name, ..spec };
+    let annotations = mark(&spec, project);
 
     let write = if view.object(&key).is_some() {
-        RequestAction::Patch { patch: Patch::Merge(json!({"spec": spec})) }
+        RequestAction::Patch { patch: Patch::Merge(json!({"metadata": {"annotations": annotations}, "spec": spec})) }
     } else {
-        let metadata = json!({"name": key.name(), "namespace": key.namespace()});
+        let metadata = json!({"name": key.name(), "namespace": key.namespace(), "annotations": annotations});
         let object = json!({"apiVersion": "copepod.io/v1", "kind": "PushedImage", "metadata": metadata, "spec": spec});
         RequestAction::Create { object }
     };

@@ -13,7 +13,10 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{ConfigRestart, ReleaseDraft, adoption, changes, drift, images, move_tags, observed, records, writes};
+use crate::{
+    ConfigRestart, ReleaseDraft, adoption, changes, drift, images, move_tags, observed, pushed_tags::mark_tags,
+    records, writes,
+};
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
 /// the next one its cure.
@@ -98,6 +101,7 @@ impl ReleaseDraft {
         recorder.add(self.spec.clone(), &status, &self.content)?;
         let (created, warnings) = recorder.finish(self.is_rollback())?;
         records.extend(created);
+        records.extend(mark_tags(view, &self.namespace, &self.spec));
         if step.is_none() {
             records.extend(move_tags(view, &self.namespace, &self.history, &self.spec));
         }
@@ -138,7 +142,7 @@ impl ReleaseDraft {
     fn as_earlier_release(&self, view: &View, changed: &BTreeSet<Key>, now: Timestamp) -> Option<ReleaseStart> {
         let start = |release: &Release, writes| ReleaseStart {
             writes,
-            records: Vec::new(),
+            records: mark_tags(view, &self.namespace, &self.spec),
             number: Some(release.spec.number),
             title: release.spec.title.clone(),
             is_new: false,
@@ -162,7 +166,7 @@ impl ReleaseDraft {
         // The objects may still join another apply set, and a build of the live image replaces an unreleased push.
         let mut repeated = start(live, self.all_steps(view));
         if !self.spec.builds.is_empty() {
-            repeated.records = move_tags(view, &self.namespace, &self.history, &self.spec);
+            repeated.records.extend(move_tags(view, &self.namespace, &self.history, &self.spec));
         }
         Some(repeated)
     }

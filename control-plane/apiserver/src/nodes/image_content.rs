@@ -47,7 +47,7 @@ use crate::{
     },
 };
 
-/// How many images a namespace may have. Each node that keeps one is told of it.
+/// How many tags a namespace may have that are never deleted automatically. Each node that keeps one is told of it.
 const IMAGES_MAX: usize = 200;
 
 /// A Git commit has up to 64 digits and a suffix.
@@ -118,9 +118,14 @@ impl Call<'_> {
         if view.object(&Key::new(NAMESPACES, "", namespace)).is_none() {
             return Err(Status::not_found(&NAMESPACES, namespace));
         }
-        let is_pushed = |image: &&Arc<Object>| !image.meta.annotations.contains_key(pushed_images::PIN_OF);
-        if !exists && view.objects(&PUSHED_IMAGES, Some(namespace)).filter(is_pushed).count() >= IMAGES_MAX {
-            let why = format!("a namespace may have at most {IMAGES_MAX} pushed images; delete unused ones");
+        let stays = |image: &&Arc<Object>| {
+            !image.meta.annotations.contains_key(pushed_images::PIN_OF) && pushed_images::released_by(image).is_none()
+        };
+        if !exists && view.objects(&PUSHED_IMAGES, Some(namespace)).filter(stays).count() >= IMAGES_MAX {
+            let why = format!(
+                "a namespace may have at most {IMAGES_MAX} pushed images besides those of its releases; delete unused \
+                 ones with `copepod delete pushedimage NAME`"
+            );
             return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), why));
         }
         let images = view.objects(&PUSHED_IMAGES, Some(namespace));
@@ -184,6 +189,10 @@ impl Call<'_> {
         self.submit(|stored| {
             let write = match stored {
                 Some(stored) if existed => {
+                    // Even the same content waits for its next release now.
+                    let mut annotations = annotations.clone();
+                    annotations.insert(pushed_images::RELEASED.to_owned(), Value::Null);
+
                     let metadata = json!({"resourceVersion": stored.revision.to_string(), "annotations": annotations});
                     RequestAction::Patch { patch: Patch::Merge(json!({"metadata": metadata, "spec": spec})) }
                 }
