@@ -19,6 +19,7 @@ mod logs;
 mod pause;
 mod program;
 pub(crate) mod protocol;
+mod reaper;
 mod sandbox;
 mod server;
 mod signals;

@@ -76,6 +76,11 @@ impl ProcessConfinement {
         })
     }
 
+    /// Returns whether the filter may come from the user. Such a profile can kill a process for an unexpected call.
+    pub fn has_custom_filter(&self) -> bool {
+        matches!(self.filter, Some(Filter::Profile(_)))
+    }
+
     /// Confines the calling process.
     pub fn apply(&self) -> io::Result<()> {
         inheritance::revoke_files().map_err(|error| failed("closing the shim's files", &error))?;

@@ -26,7 +26,7 @@ use super::{
     attach,
     confinement::ProcessConfinement,
     dev_mount,
-    exec::{ConsoleSocket, ExecTarget, OciProcess},
+    exec::{ConsoleSocket, ExecMode, ExecTarget, OciProcess},
     logs::{ContainerLog, LogLineBuffer},
     program, staged_mounts, stdio,
 };
@@ -64,6 +64,8 @@ pub struct OutputPipe {
 /// A command running in a container.
 pub struct SyncExec {
     pub pid: i32,
+    /// The cgroup of its container.
+    pub cgroup: String,
     pub output: Option<File>,
     pub said: Vec<u8>,
     pub deadline: Instant,
@@ -286,12 +288,20 @@ pub fn exec(
         let (output, out) = pipe().map_err(|error| text(&error))?;
         let err = out.try_clone().map_err(|error| text(&error))?;
         let nothing = File::open("/dev/null").map_err(|error| text(&error))?;
-        let (process, builder) = OciProcess::write(directory, of, command, false, None)?;
+        let (process, builder) = OciProcess::write(directory, of, command, ExecMode::Timed, None)?;
         let pid = process.run(builder.with_stdin(nothing).with_stdout(out).with_stderr(err))?;
         Ok((pid.as_raw(), output))
     })();
     match started {
-        Ok((pid, output)) => Ok(SyncExec { pid, output: Some(output), said: Vec::new(), deadline, exit: None, client }),
+        Ok((pid, output)) => Ok(SyncExec {
+            pid,
+            cgroup: of.cgroup.to_owned(),
+            output: Some(output),
+            said: Vec::new(),
+            deadline,
+            exit: None,
+            client,
+        }),
         Err(error) => Err((error, client)),
     }
 }

@@ -53,7 +53,7 @@ pub fn start(
     tty: bool,
     user: Option<&CommandUser>,
 ) -> Result<(i32, StdioDescriptors), String> {
-    let (process, builder) = OciProcess::write(directory, of, command, tty, user)?;
+    let (process, builder) = OciProcess::write(directory, of, command, ExecMode::Streaming { tty }, user)?;
     let (builder, mut ends, console) = if tty {
         let console = ConsoleSocket::bind(directory)?;
         (builder.with_console_socket(Some(&console.path)), Vec::new(), Some(console))
@@ -87,6 +87,15 @@ pub struct ExecTarget<'a> {
     pub first_user: Option<u32>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ExecMode {
+    /// A probe or a hook, which is killed when its time is up.
+    Timed,
+    Streaming {
+        tty: bool,
+    },
+}
+
 /// The OCI process of a command: that of the container, with other arguments.
 pub struct OciProcess {
     path: PathBuf,
@@ -100,9 +109,10 @@ impl OciProcess {
         directory: &Path,
         of: ExecTarget<'_>,
         command: Vec<String>,
-        tty: bool,
+        mode: ExecMode,
         user: Option<&CommandUser>,
     ) -> Result<(OciProcess, ContainerBuilder), String> {
+        let tty = mode == ExecMode::Streaming { tty: true };
         let bundle = directory.join("bundles").join(of.id);
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", bundle.display());
         let text = fs::read(bundle.join("config.json")).map_err(|error| failed(&error))?;
@@ -120,7 +130,7 @@ impl OciProcess {
                 env.push(DEFAULT_TERM.into());
             }
         }
-        let confined = ConfinedExecutor::take(&mut process, confinement, of);
+        let confined = ConfinedExecutor::take(&mut process, confinement, of, mode == ExecMode::Timed);
         let confined = confined.map_err(|error| failed(&error))?;
         let builder = ContainerBuilder::new(of.id.to_owned(), SyscallType::default())
             .with_root_path(libcontainer_root(directory))

@@ -20,7 +20,7 @@ use nix::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{confinement::ProcessConfinement, exec::ExecTarget, program, stdio};
+use super::{confinement::ProcessConfinement, exec::ExecTarget, program, reaper, stdio};
 
 #[derive(Clone)]
 pub struct ConfinedExecutor {
@@ -28,6 +28,7 @@ pub struct ConfinedExecutor {
     user: ProcessUser,
     /// The pod's user namespace, with the machine's uid of its root.
     users: Option<(Arc<fs::File>, u32)>,
+    has_reaper: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -44,6 +45,7 @@ impl ConfinedExecutor {
         process: &mut Value,
         confinement: ProcessConfinement,
         of: ExecTarget<'_>,
+        has_timeout: bool,
     ) -> io::Result<ConfinedExecutor> {
         let user = serde_json::from_value(process["user"].clone())?;
         let namespace = || fs::File::open(format!("/proc/{}/ns/user", of.pid)).map(Arc::new);
@@ -53,7 +55,8 @@ impl ConfinedExecutor {
             // number.
             set_field(process, ["user"], json!({"uid": 0, "gid": 0}));
         }
-        Ok(ConfinedExecutor { confinement, user, users })
+        let has_reaper = has_timeout && !confinement.has_custom_filter();
+        Ok(ConfinedExecutor { confinement, user, users, has_reaper })
     }
 
     /// Becomes the container's user in the pod's user namespace, and keeps all capabilities there.
@@ -84,6 +87,9 @@ impl Executor for ConfinedExecutor {
             all.map_err(|error| failed("switching to the pod's user", &error))?;
         }
         self.confinement.apply().map_err(|error| ExecutorError::Other(error.to_string()))?;
+        if self.has_reaper {
+            reaper::fork_command();
+        }
 
         // libcontainer reads this message three bytes at a time, and would fill its last piece with earlier bytes.
         let failure = program::execute(spec);

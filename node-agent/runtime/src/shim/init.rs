@@ -6,7 +6,7 @@
 
 use std::{
     env,
-    ffi::CString,
+    ffi::{CStr, CString},
     fs::File,
     io::{self, PipeReader, Write},
     os::unix::ffi::OsStrExt,
@@ -19,22 +19,33 @@ use nix::{
         memfd::{MFdFlags, memfd_create},
         prctl,
         signal::{SigSet, SigmaskHow, Signal, kill},
+        wait::waitpid,
     },
     unistd::{ForkResult, Pid, execveat, fork, setpgid},
 };
 
 use super::elf;
 
-/// Turns the calling process into the init process. On success, it returns in a child, which is to run the command.
-pub fn fork_command() -> io::Result<()> {
+/// The machine code of a command's parent, which finds the command's process ID directly after that code.
+pub struct ParentProgram {
+    pub name: &'static CStr,
+    pub x86_64: &'static [u8],
+    pub aarch64: &'static [u8],
+}
+
+pub const INIT: ParentProgram = ParentProgram { name: c"init", x86_64: X86_64_CODE, aarch64: AARCH64_CODE };
+
+/// Turns the calling process into `parent`. On success, it returns in a child, which is to run the command.
+pub fn fork_command(parent: &ParentProgram) -> io::Result<()> {
     // The init process takes its signals with `sigtimedwait`, so they stay blocked, and none is lost before it runs.
     let original_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let (reader, writer) = io::pipe()?;
 
     // SAFETY: the process has one thread.
     match unsafe { fork() }? {
-        ForkResult::Parent { child } => become_init(child).inspect_err(|_| {
+        ForkResult::Parent { child } => become_parent(parent, child).inspect_err(|_| {
             let _ = kill(child, Signal::SIGKILL);
+            let _ = waitpid(child, None);
         }),
         ForkResult::Child => {
             drop(writer);
@@ -55,16 +66,16 @@ fn prepare_command(mut parent: PipeReader, mask: SigSet) -> io::Result<()> {
     Ok(mask.thread_set_mask()?)
 }
 
-/// Executes the init program, and returns only if that fails.
-fn become_init(child: Pid) -> io::Result<()> {
+/// Executes the program, and returns only if that fails.
+fn become_parent(parent: &ParentProgram, child: Pid) -> io::Result<()> {
     let (machine, code) = match env::consts::ARCH {
-        "x86_64" => (elf::X86_64, X86_64_CODE),
-        "aarch64" => (elf::AARCH64, AARCH64_CODE),
+        "x86_64" => (elf::X86_64, parent.x86_64),
+        "aarch64" => (elf::AARCH64, parent.aarch64),
         _ => return Err(io::Error::other("not supported on this CPU architecture")),
     };
     let mut code = code.to_vec();
     code.extend(child.as_raw().to_le_bytes());
-    let mut program = File::from(memfd_create(c"init", MFdFlags::MFD_CLOEXEC)?);
+    let mut program = File::from(memfd_create(parent.name, MFdFlags::MFD_CLOEXEC)?);
     program.write_all(&elf::executable(machine, &code))?;
 
     // Cron jobs read the container's variables from `/proc/1/environ`.
@@ -75,11 +86,11 @@ fn become_init(child: Pid) -> io::Result<()> {
 
     // In a shared PID namespace, this is not process 1.
     prctl::set_child_subreaper(true)?;
-    let Err(error) = execveat(&program, c"", &[c"init"], &variables, AtFlags::AT_EMPTY_PATH);
+    let Err(error) = execveat(&program, c"", &[parent.name], &variables, AtFlags::AT_EMPTY_PATH);
     Err(error.into())
 }
 
-/// The init program. `child` is the command's process ID, which is stored directly after the code.
+/// The init program. `child` is the command's process ID.
 #[rustfmt::skip]
 const X86_64_CODE: &[u8] = &[
     0x8b, 0x1d, 0x69, 0x00, 0x00, 0x00, // mov ebx, [rip + child]

@@ -73,7 +73,7 @@ pub fn reporting_executor(
 
 impl Executor for ReportingExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let forked = if self.has_init { init::fork_command() } else { Ok(()) };
+        let forked = if self.has_init { init::fork_command(&init::INIT) } else { Ok(()) };
         let failure = match forked {
             Ok(()) => execute(spec),
             Err(error) => format!("starting the init process: {error}"),

@@ -28,6 +28,7 @@ use super::{
     attach::{ATTACHED_MAX, AttachedClient},
     containers::{self, ShimContainer, SyncExec},
     exec::{self, StreamingExec},
+    reaper::TimedOutExec,
     signals,
 };
 use crate::{
@@ -46,6 +47,7 @@ struct Shim<'a> {
     sandbox: SandboxSpec,
     children: BTreeMap<String, ShimContainer>,
     execs: Vec<SyncExec>,
+    timed_out: Vec<TimedOutExec>,
     sessions: Vec<StreamingExec>,
     attached: Vec<AttachedClient>,
     /// The pod's first process, if its containers share a PID namespace or have a user namespace.
@@ -68,6 +70,7 @@ pub fn run(directory: &Path, sandbox: SandboxSpec, first: Option<Pid>, trim_heap
         sandbox,
         children: BTreeMap::new(),
         execs: Vec::new(),
+        timed_out: Vec::new(),
         sessions: Vec::new(),
         attached: Vec::new(),
         first,
@@ -161,6 +164,7 @@ impl Shim<'_> {
             }
         }
         let deadlines = self.execs.iter().map(|exec| exec.deadline);
+        let deadlines = deadlines.chain(self.timed_out.iter().map(|exec| exec.next_kill));
         let deadlines = deadlines.chain(self.attached.iter().filter_map(AttachedClient::deadline));
         let deadlines = deadlines.chain(self.attached.iter().filter_map(|one| one.detach_at));
         let next = deadlines.map(|deadline| deadline.saturating_duration_since(Instant::now())).min();
@@ -263,6 +267,7 @@ impl Shim<'_> {
         };
         self.has_ended |= self.first == Some(pid);
         let pid = pid.as_raw();
+        self.timed_out.retain(|exec| exec.pid != pid);
         if let Some(child) = self.children.values_mut().find(|child| child.pid() == Some(pid)) {
             let (id, attached) = (child.state.id.clone(), &mut self.attached);
             let exit =
@@ -292,12 +297,13 @@ impl Shim<'_> {
                     ShimResponse::Said(ExecOutput { exit_code, output })
                 }
                 None => {
-                    let _ = kill(Pid::from_raw(exec.pid), Signal::SIGKILL);
+                    self.timed_out.push(TimedOutExec::new(exec.pid, exec.cgroup, now));
                     ShimResponse::Failed("command timed out".to_owned())
                 }
             };
             respond(exec.client, &answer);
         }
+        self.timed_out.iter_mut().for_each(|exec| exec.kill_if_due(now));
     }
 
     /// Answers one request; true if it was the last one.

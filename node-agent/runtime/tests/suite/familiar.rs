@@ -80,6 +80,35 @@ async fn a_command_without_a_limit_has_none() {
 
 #[tokio::test]
 #[ignore = "needs root, busybox"]
+async fn a_command_that_times_out_leaves_no_process_and_does_not_continue() {
+    let world = RuntimeFixture::<EmbeddedSubject>::with_sandbox().await;
+    // Like most applications, this first process reaps nothing.
+    world.runtime.start(&world.container("main", "exec tail -f /dev/null")).await.unwrap();
+    let run =
+        async |script: &str, seconds| world.runtime.exec("main", &words(script), Duration::from_secs(seconds)).await;
+
+    for script in [
+        "sleep 600 || touch /tmp/continued",
+        "sh -c 'sleep 600 | sleep 600; touch /tmp/continued'; true",
+        "while true; do sleep 600; done",
+        "(setsid sleep 600 &); sleep 600 & exec sleep 600",
+    ] {
+        assert_eq!(run(script, 1).await.unwrap_err().0, "command timed out", "{script}");
+    }
+
+    // What remains is the first process, this shell and its reaper.
+    let script = "until set -- /proc/[0-9]*; [ $# = 3 ]; do sleep 0.1; done; ls /tmp";
+    assert_eq!(run(script, 60).await.unwrap().output, "");
+
+    // A command that ends in time keeps its status, and may leave a daemon behind.
+    for (script, code) in [("sleep 600 & exit 3", 3), ("pidof sleep", 0), ("kill $$", 143), ("kill -9 $$", 137)] {
+        assert_eq!(run(script, 60).await.unwrap().exit_code, code, "{script}");
+    }
+    world.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn containers_share_their_processes_when_the_pod_asks_for_it() {
     let world = RuntimeFixture::<EmbeddedSubject>::new().await;
     world.runtime.create_sandbox(&SandboxSpec { share_pid: true, ..world.sandbox() }).await.unwrap();
