@@ -14,8 +14,7 @@ mod usage;
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::Request as HttpRequest, response::Response};
-use bytes::Bytes;
+use axum::{extract::Request as HttpRequest, response::Response};
 use copepod_api::{
     Gate, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, WriteResponse,
     decode::{self, BODY_BYTES_MAX, DecodeLimits},
@@ -42,14 +41,13 @@ use loss_warnings::LossWarnings;
 use request::{ClientTxn, ClientTxnRequests};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::{
     audit::AuditNotes,
-    flow_control::permits::LARGE_WAIT_MAX,
     frontend::ApiFrontend,
     objects::{read, review, write},
     requests::{
+        body,
         leader_forwarding::{self, ForwardOutcome, LeaderRequest},
         negotiation::Encoding,
         response,
@@ -113,8 +111,9 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     let (parts, body) = request.into_parts();
     let (bytes, _turn, _memory) = match stated_length(&parts.headers).filter(|length| *length > BODY_BYTES_MAX) {
         Some(length) => {
+            check_length(length, RELEASE_BYTES_MAX)?;
             let turn = front.large_transactions.take(&user).await?;
-            (read_large(body, length).await?, Some(turn), None)
+            (body::read_large(&user, body, length).await?, Some(turn), None)
         }
         None => {
             let body = front.bodies.read(&user, &parts.headers, body).await?;
@@ -330,18 +329,6 @@ fn parse_transaction(bytes: &[u8]) -> StatusResult<ClientTxn> {
         check_length(bytes.len(), TXN_BYTES_MAX)?;
     }
     Ok(txn)
-}
-
-async fn read_large(body: Body, length: usize) -> StatusResult<Bytes> {
-    check_length(length, RELEASE_BYTES_MAX)?;
-    match timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, length)).await {
-        Ok(read) => read.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}"))),
-        Err(_) => Err(Status::new(
-            408,
-            "Timeout",
-            format!("the request body did not arrive within {} s", LARGE_WAIT_MAX.as_secs()),
-        )),
-    }
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> StatusResult<T> {

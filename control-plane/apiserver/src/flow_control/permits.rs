@@ -34,8 +34,8 @@ impl StreamLimiter {
 /// Counts one client; released when dropped.
 pub type StreamPermit = OwnedSemaphorePermit;
 
-/// How long a large transaction waits for its turn, and how long it may take to arrive.
-pub(crate) const LARGE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a large transaction waits for its turn.
+const LARGE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Turns for work that takes much memory. Administrators have their own.
 pub struct TxnTurns {

@@ -10,6 +10,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 use futures::{SinkExt, StreamExt};
+use tokio::time::timeout;
 
 use crate::tunnels::{ChannelFrame, ENDS, ERROR, STDIN, TunnelChannels, Tunnels};
 
@@ -19,7 +20,7 @@ pub(super) const SOURCES_MAX: usize = 16;
 /// The size of the messages that a chunk is cut into.
 const PART_BYTES: usize = 64 << 10;
 
-/// How long a node may take to read a chunk.
+/// How long a node may be silent while it reads and sends a chunk.
 const READ_MAX: Duration = Duration::from_secs(20);
 
 /// Reads a PushedImage from any node that has it.
@@ -90,7 +91,7 @@ impl PushedImageReader<'_> {
     }
 }
 
-/// Sends a request to a node, and returns its answer.
+/// Sends a request to a node, and returns its answer. `patience` applies to each part of that.
 pub(super) async fn ask(
     tunnels: &dyn Tunnels,
     view: &View,
@@ -101,19 +102,18 @@ pub(super) async fn ask(
     patience: Duration,
 ) -> StatusResult<Bytes> {
     let node = node.key.name();
-    let exchange = async {
-        let mut response = ImageResponse::request(tunnels, view, namespace, node, operation, body).await?;
-        let mut answer = Vec::new();
-        while let Some(part) = response.next_part().await? {
-            answer.extend_from_slice(&part);
-            if answer.len() > pushed_images::CHUNK_BYTES {
-                return Err(Status::unavailable(format!("the response from node {node} is too large")));
-            }
+    let silent = |_| Status::timeout(format!("node {node} is not responding"));
+    let request = ImageResponse::request(tunnels, view, namespace, node, operation, body);
+    let mut response = timeout(patience, request).await.map_err(silent)??;
+
+    let mut answer = Vec::new();
+    while let Some(part) = timeout(patience, response.next_part()).await.map_err(silent)?? {
+        answer.extend_from_slice(&part);
+        if answer.len() > pushed_images::CHUNK_BYTES {
+            return Err(Status::unavailable(format!("the response from node {node} is too large")));
         }
-        Ok(answer.into())
-    };
-    let answer = tokio::time::timeout(patience, exchange).await;
-    answer.unwrap_or_else(|_| Err(Status::timeout(format!("node {node} is not responding"))))
+    }
+    Ok(answer.into())
 }
 
 /// A node's response to an `ImageContentOperation`. Dropping it closes the tunnel.

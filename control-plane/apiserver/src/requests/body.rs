@@ -4,6 +4,8 @@
 //! the number of requests. A body that turns out to be large needs a memory permit once `SMALL_BYTES_MAX` have arrived,
 //! and one that arrives slowly needs a permit for that. Each user has a share of both, and some memory is reserved for
 //! administrators. So a client that sends much, or slowly, delays only itself.
+//!
+//! A body may take any time while it keeps arriving, unless its client is anonymous.
 
 use std::{
     borrow::Cow,
@@ -33,7 +35,10 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::requests::negotiation::{ResponseFormat, SupportedFormats};
+use crate::requests::{
+    negotiation::{ResponseFormat, SupportedFormats},
+    users::ANONYMOUS,
+};
 
 /// The size of a small body. With all seats taken these are 19 MiB.
 const SMALL_BYTES_MAX: usize = 32 << 10;
@@ -50,8 +55,11 @@ const _: () = assert!(SHARE_BYTES_MAX >= 2 * BODY_BYTES_MAX && COMMON_BYTES_MAX 
 /// Permits count blocks, because a semaphore counts in 32 bits.
 const BLOCK: usize = 1024;
 
-/// How long a client may take to send a body. The largest takes this long at a megabit per second.
+/// How long a client may take to send the next `PROGRESS_BYTES_MIN` of a body, and how long a body waits for memory.
 const READ_MAX: Duration = Duration::from_secs(30);
+
+/// One TLS record. Any link carries more, but single bytes must not keep a seat and memory for days.
+const PROGRESS_BYTES_MIN: usize = 16 << 10;
 
 /// A body that has not arrived after this time is slow. It holds its seat meanwhile, so one user may have only
 /// `SLOW_MAX`.
@@ -129,11 +137,11 @@ impl BodyReader {
         let is_trusted = [MASTERS_GROUP, SERVERS_GROUP].iter().any(|group| user.is_in(group));
         let mut arrived = PartialBody::default();
         let (mut memory, mut place) = (None, None);
-        let mut began = Instant::now();
+        let mut progress = BodyProgress::new(user, Instant::now());
         while !body.is_end_stream() {
             let is_soon = place.is_none() && !is_trusted;
-            let patience = if is_soon { SOON_MAX } else { READ_MAX };
-            let frame = match timeout_at(began + patience, body.frame()).await {
+            let deadline = if is_soon { progress.began + SOON_MAX } else { progress.deadline };
+            let frame = match timeout_at(deadline, body.frame()).await {
                 Ok(None) => break,
                 Ok(Some(frame)) => frame,
                 Err(_) if is_soon => {
@@ -142,10 +150,9 @@ impl BodyReader {
                 }
                 Err(_) => return Err(body_timeout()),
             };
-            let frame =
-                frame.map_err(|error| Status::bad_request(format!("failed to read the request body: {error}")))?;
-            let Ok(piece) = frame.into_data() else { continue };
+            let Ok(piece) = frame.map_err(broken)?.into_data() else { continue };
             let n_bytes = arrived.len() + piece.len();
+            progress.note(n_bytes, Instant::now());
             if n_bytes > BODY_BYTES_MAX {
                 drop((arrived, memory));
                 return Err(too_large(body).await);
@@ -155,8 +162,7 @@ impl BodyReader {
                 let since = Instant::now();
                 memory = Some(self.memory(user, is_trusted, whole).await?);
                 arrived.whole = whole;
-                // The time spent waiting for memory does not count against the client.
-                began += since.elapsed();
+                progress.excuse(since.elapsed());
             }
             arrived.add(piece);
         }
@@ -204,6 +210,50 @@ impl BodyReader {
     }
 }
 
+/// Reads a body of a stated length that is beyond the usual limit. The caller has a permit for its memory.
+pub async fn read_large(user: &User, mut body: Body, length: usize) -> StatusResult<Bytes> {
+    let mut arrived = PartialBody { whole: length, ..PartialBody::default() };
+    let mut progress = BodyProgress::new(user, Instant::now());
+    while let Some(frame) = timeout_at(progress.deadline, body.frame()).await.map_err(|_| body_timeout())? {
+        let Ok(piece) = frame.map_err(broken)?.into_data() else { continue };
+        if arrived.len() + piece.len() > length {
+            return Err(Status::bad_request("the request body is longer than its Content-Length"));
+        }
+        arrived.add(piece);
+        progress.note(arrived.len(), Instant::now());
+    }
+    Ok(arrived.into_bytes())
+}
+
+/// Decides how long to wait for more of a body.
+struct BodyProgress {
+    began: Instant,
+    deadline: Instant,
+    /// How much had arrived when the deadline was set.
+    n_bytes: usize,
+    is_anonymous: bool,
+}
+
+impl BodyProgress {
+    fn new(user: &User, now: Instant) -> BodyProgress {
+        BodyProgress { began: now, deadline: now + READ_MAX, n_bytes: 0, is_anonymous: &*user.name == ANONYMOUS }
+    }
+
+    /// Records how much has arrived in total.
+    fn note(&mut self, n_bytes: usize, now: Instant) {
+        if !self.is_anonymous && n_bytes >= self.n_bytes + PROGRESS_BYTES_MIN {
+            self.deadline = now + READ_MAX;
+            self.n_bytes = n_bytes;
+        }
+    }
+
+    /// Does not count a time in which the server has not read.
+    fn excuse(&mut self, pause: Duration) {
+        self.began += pause;
+        self.deadline += pause;
+    }
+}
+
 /// The part of a body that has arrived. Most bodies come in one piece, which is not copied.
 #[derive(Default)]
 struct PartialBody {
@@ -243,7 +293,12 @@ async fn too_large(mut rest: Body) -> Status {
 
 /// 408 and not 504, because it was the client that took too long.
 fn body_timeout() -> Status {
-    Status::new(408, "Timeout", format!("the request body did not arrive within {} s", READ_MAX.as_secs()))
+    let why = format!("the request body did not arrive: it stalled for {} s; check the network", READ_MAX.as_secs());
+    Status::new(408, "Timeout", why)
+}
+
+fn broken(error: axum::Error) -> Status {
+    Status::bad_request(format!("failed to read the request body: {error}"))
 }
 
 /// The media type of a body without its parameters; JSON if there is none.
@@ -319,3 +374,38 @@ pub fn check_duplicate_fields(
 
 /// Nobody reads more, and a hostile body could cause a million.
 const SENTENCES_MAX: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt, stream};
+
+    use super::*;
+
+    /// A body whose 100 pieces arrive at an interval.
+    fn paced(piece_bytes: usize, interval_seconds: u64) -> Body {
+        Body::from_stream(stream::iter(0..100).then(move |_| async move {
+            tokio::time::sleep(Duration::from_secs(interval_seconds)).await;
+            Ok::<_, std::io::Error>(vec![b' '; piece_bytes])
+        }))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_may_take_any_time_while_it_keeps_arriving() {
+        for (name, piece_bytes, interval_seconds, expected) in [
+            ("ada", 20_000, 1, Ok(2_000_000)),
+            ("ada", 20_000, 29, Ok(2_000_000)),
+            ("ada", 20_000, 31, Err(408)),
+            ("ada", 1, 1, Err(408)),
+            (ANONYMOUS, 20_000, 1, Err(408)),
+        ] {
+            let user = User { name: name.into(), ..User::default() };
+            let body = || paced(piece_bytes, interval_seconds);
+
+            let usual = BodyReader::default().read(&user, &HeaderMap::new(), body()).await.map(|body| body.bytes);
+            for outcome in [usual, read_large(&user, body(), 2_000_000).await] {
+                let outcome = outcome.map(|bytes| bytes.len()).map_err(|status| status.code());
+                assert_eq!(outcome, expected, "{name} {piece_bytes} {interval_seconds}");
+            }
+        }
+    }
+}

@@ -19,9 +19,8 @@ use super::{
 };
 use crate::{
     audit::AuditNotes,
-    flow_control::permits::LARGE_WAIT_MAX,
     frontend::ApiFrontend,
-    requests::{negotiation::Encoding, query::Query, response},
+    requests::{body::read_large, negotiation::Encoding, query::Query, response},
 };
 
 /// The size of the manifests of one plan: a large directory, written out. It may take several transactions to apply.
@@ -31,12 +30,13 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> Status
     let forecast = front.config.plan.clone().ok_or_else(Status::no_such_path)?;
     let (parts, body) = request.into_parts();
     let sends_headers_early = Query::of(&parts.uri)?.flag("earlyHeaders");
-    let is_large = super::stated_length(&parts.headers).is_some_and(|length| length > super::BODY_BYTES_MAX);
-    let (bytes, large, memory) = if is_large {
+    let large_length = super::stated_length(&parts.headers).filter(|length| *length > super::BODY_BYTES_MAX);
+    let (bytes, large, memory) = if let Some(length) = large_length {
         let turn = front.large_transactions.take(&user).await?;
-        let read = tokio::time::timeout(LARGE_WAIT_MAX, axum::body::to_bytes(body, MANIFESTS_BYTES_MAX)).await;
-        let why = format!("the manifests exceed {} MiB or did not arrive in time", MANIFESTS_BYTES_MAX >> 20);
-        (read.ok().and_then(Result::ok).ok_or_else(|| Status::too_large(why))?, Some(turn), None)
+        if length > MANIFESTS_BYTES_MAX {
+            return Err(Status::too_large(format!("the manifests exceed {} MiB", MANIFESTS_BYTES_MAX >> 20)));
+        }
+        (read_large(&user, body, length).await?, Some(turn), None)
     } else {
         let body = front.bodies.read(&user, &parts.headers, body).await?;
         (body.bytes.clone(), None, Some(body))
