@@ -18,7 +18,7 @@ mod kubeconfig_documents;
 mod kubeconfig_files;
 mod kubeconfig_update;
 pub(crate) mod kubectl_access;
-pub mod liveness;
+mod liveness;
 pub mod local_context;
 pub(crate) mod ports;
 mod relay;
@@ -28,6 +28,7 @@ mod selection;
 mod server_version;
 pub mod streams;
 pub mod transactions;
+mod warnings;
 
 use std::{
     io,
@@ -50,7 +51,6 @@ use http::{HeaderMap, HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt, Full};
 use kube_core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use serde_json::Value;
-use socket2::{SockRef, TcpKeepalive};
 use tokio_rustls::{
     TlsConnector,
     rustls::pki_types::{PrivateKeyDer, ServerName, pem::PemObject},
@@ -73,19 +73,17 @@ pub(crate) use self::{
 };
 use crate::{
     connection::{
-        idle_connections::IdleConnections, kubeconfig::RestConfig, relay::ServerLink, server_version::ServerCheck,
+        idle_connections::IdleConnections, kubeconfig::RestConfig, liveness::ServerTraffic, relay::ServerLink,
+        server_version::ServerCheck,
     },
     consent::Consent,
     error::{CliError, CliResult, ErrorContext, FailureCause},
+    os,
+    output::plain,
 };
 
 /// A server that does not accept a connection within this time counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-
-/// A machine that loses power closes no connection. This ends a stream from it after twenty seconds of silence, which
-/// a laptop that changes its access point stays below.
-const KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(5)).with_interval(Duration::from_secs(3)).with_retries(5);
 
 /// Upper bound of a response's size; larger ones are not for a terminal.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -118,6 +116,8 @@ pub struct Client {
     server_check: Arc<ServerCheck>,
     /// The address that answered last: 0 is the kubeconfig's server, and the fallbacks follow. Clones share it.
     active: Arc<AtomicUsize>,
+    /// Clones share it.
+    traffic: Arc<ServerTraffic>,
     /// The name of the server that must answer. Without it, any server may.
     member: Option<String>,
     /// Whether this is one of `Client::fallbacks`. Its address may be outdated, and belong to another cluster by now.
@@ -177,6 +177,7 @@ impl Client {
             known_limits: Arc::default(),
             server_check: Arc::default(),
             active: Arc::default(),
+            traffic: Arc::default(),
             member: None,
             is_fallback: false,
             prints_warnings: true,
@@ -334,9 +335,7 @@ impl Client {
 
     fn print_warnings(&self, response: &http::Response<hyper::body::Incoming>) {
         for warning in response.headers().get_all(header::WARNING).iter().filter(|_| self.prints_warnings) {
-            let text = warning.to_str().unwrap_or_default();
-            let text = text.strip_prefix("299 - ").unwrap_or(text).trim_matches('"');
-            eprintln!("warning: {text}");
+            eprintln!("warning: {}", plain(&warnings::text_of(warning)));
         }
     }
 
@@ -379,8 +378,8 @@ impl Client {
             Ok(Err(error)) => return Err(self.unreachable(&error_chain(&*error))),
             Err(_) => return Err(self.unreachable(&format_args!("no response within {} s", CONNECT_MAX.as_secs()))),
         };
-        SockRef::from(&tcp).set_tcp_keepalive(&KEEPALIVE).ok();
-        self.start_tls(Box::new(tcp), &self.access.tls_server_name).await
+        let stream = self.start_tls(os::sockets::watch_peer(tcp), &self.access.tls_server_name).await?;
+        Ok(self.traffic.count(&self.access.address, stream))
     }
 
     async fn start_tls(&self, stream: Box<dyn Stream>, server_name: &str) -> CliResult<Box<dyn Stream>> {

@@ -46,7 +46,7 @@ const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS_MIN: usize = 4;
 
 /// How long a command keeps trying to reach a server. An election takes seconds, and a restart less than a minute.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Polling begins with the shorter interval, because most waits are short.

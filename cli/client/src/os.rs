@@ -12,6 +12,7 @@ pub mod limited_input;
 pub mod paths;
 #[cfg(unix)]
 mod sigpipe;
+pub(crate) mod sockets;
 #[cfg(target_os = "linux")]
 mod sudo;
 #[cfg(unix)]

@@ -5,18 +5,17 @@ use std::time::Duration;
 use copepod_api::error_chain;
 use copepod_transport::{
     pool::PooledClient,
-    read_body,
     redirect::{self, is_tls},
     tls::ServerTrust,
 };
 use http::{Request, Uri, header};
-use http_body_util::Empty;
+use http_body_util::{BodyExt, Empty, Limited};
 use tokio::time::timeout;
 
 use crate::error::{CliError, CliResult, ErrorContext};
 
-/// Time for the whole download; somebody waits at a terminal.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the web server may be silent. A download may take any time while it keeps arriving.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Release downloads redirect once, to a content network. More than five redirects are a loop.
 const REDIRECTS_MAX: usize = 5;
@@ -26,20 +25,13 @@ pub fn is_address(text: &str) -> bool {
 }
 
 pub async fn read(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
-    read_within(address, n_bytes_max, TIMEOUT).await
-}
-
-pub async fn read_within(address: &str, n_bytes_max: usize, limit: Duration) -> CliResult<Vec<u8>> {
-    let late = |_| CliError::new(format!("{address}: no response within {} s", limit.as_secs()));
-    timeout(limit, follow(address, n_bytes_max)).await.map_err(late)?
-}
-
-async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
+    let silent = |_| CliError::new(format!("{address}: no response for {} s", SILENCE_MAX.as_secs()));
     let mut place: Uri = address.parse().context(address)?;
-    let client = PooledClient::external(ServerTrust::system().config(), Some(TIMEOUT));
+    let client = PooledClient::external(ServerTrust::system().config(), Some(SILENCE_MAX));
     for _ in 0..=REDIRECTS_MAX {
         let request = Request::get(&place).body(Empty::new()).context(address)?;
-        let response = client.request(request).await.map_err(|error| error_chain(&error)).context(address)?;
+        let response = timeout(SILENCE_MAX, client.request(request)).await.map_err(silent)?;
+        let response = response.map_err(|error| error_chain(&error)).context(address)?;
         let status = response.status();
         if status.is_redirection() {
             let there = redirect::target(&place, response.headers())
@@ -58,9 +50,14 @@ async fn follow(address: &str, n_bytes_max: usize) -> CliResult<Vec<u8>> {
             return Err(CliError::new(format!("{address} is a web page, not a manifest"))
                 .hint("use the URL of the raw file; on GitHub, click `Raw`"));
         }
-        let body = read_body(response.into_body(), n_bytes_max).await;
-        let body = body.context(format_args!("{address} (the download limit is {} MiB)", n_bytes_max >> 20))?;
-        return Ok(body.into());
+
+        let mut body = Limited::new(response.into_body(), n_bytes_max);
+        let mut content = Vec::new();
+        while let Some(frame) = timeout(SILENCE_MAX, body.frame()).await.map_err(silent)? {
+            let frame = frame.context(format_args!("{address} (the download limit is {} MiB)", n_bytes_max >> 20))?;
+            content.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+        return Ok(content);
     }
     Err(CliError::new(format!("{address}: too many redirects")))
 }

@@ -131,7 +131,7 @@ async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliRe
     let archive = ChunkReader::new(move || Ok(received.recv().ok()));
     let unpacking = std::thread::spawn(move || unpack(archive, &name, &to));
     let mut errors = Vec::new();
-    let code = remote.forward(to_say, Pieces(pieces), &mut errors).await;
+    let code = client.while_running(remote.forward(to_say, Pieces(pieces), &mut errors)).await.flatten();
     let unpacked = unpacking.join().map_err(|_| CliError::new("failed to extract the archive"))?;
     ended(code?, &errors)?;
     unpacked.context(about)

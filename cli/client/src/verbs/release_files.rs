@@ -4,7 +4,6 @@ use std::{
     fs::File,
     io::{self, Cursor, Read},
     path::Path,
-    time::Duration,
 };
 
 use copepod_api::decode_text_lossy;
@@ -26,9 +25,6 @@ const SIGNATURE: &str = "share/copepod/copepod.minisig";
 /// A signature has 300 bytes. It is stored in the cluster, with the rollout.
 const SIGNATURE_BYTES_MAX: u64 = 8 << 10;
 const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
-
-/// A release at one megabit per second.
-const DOWNLOAD_MAX: Duration = Duration::from_secs(600);
 
 pub struct ReleaseFile {
     pub name: String,
@@ -135,7 +131,7 @@ fn directory_and_file(name: &str) -> (&str, &str) {
 
 async fn read(name: &str, n_bytes_max: u64) -> CliResult<Vec<u8>> {
     match download::is_address(name) {
-        true => download::read_within(name, n_bytes_max as usize, DOWNLOAD_MAX).await,
+        true => download::read(name, n_bytes_max as usize).await,
         false => File::open(name).and_then(|file| read_bounded(file, n_bytes_max)).context(name),
     }
 }

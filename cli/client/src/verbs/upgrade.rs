@@ -160,7 +160,8 @@ async fn command(client: &Client, command: &UpgradeCommand) -> Result<(), Reques
 
 async fn send(client: &Client, command: &UpgradeCommand, bytes: &[u8]) -> Result<UpgradeReply, RequestFailure> {
     let message = encode_message(command, bytes).into();
-    status::answer(client.send(Method::POST, status::PATH, "application/octet-stream", message)).await
+    let request = client.send(Method::POST, status::PATH, "application/octet-stream", message);
+    if bytes.is_empty() { status::answer(request).await } else { status::decode(client.while_running(request).await??) }
 }
 
 #[allow(clippy::disallowed_methods, reason = "attempts are counted, because one upload may outlast any patience")]

@@ -6,7 +6,7 @@ use copepod_api::{Resource, percent_encoding::encode};
 use copepod_archive::{TreeTotals, VolumeLink, VolumeOperation, size_for_people};
 use copepod_backup::{BackupSource, ObjectSource, SavedImage, SavedVolume};
 use copepod_client::{
-    connection::{Client, liveness::while_running, streams::ChunkReader},
+    connection::{Client, streams::ChunkReader},
     deploy::image::upload::ImageUpload,
     error::{CliError, CliResult, refused},
 };
@@ -42,7 +42,7 @@ impl RemoteCluster {
         // Probes must go to the server that sends the stream.
         let sender = self.client.without_failover();
         let mut arriving = ChunkReader::new(|| {
-            let chunk = self.runtime.block_on(while_running(|| sender.is_reachable(), body.chunk()))?;
+            let chunk = self.runtime.block_on(sender.while_running(body.chunk())).map_err(stalled)?;
             out.write_all(chunk.as_deref().unwrap_or_default())?;
             Ok(chunk)
         });
@@ -78,12 +78,12 @@ impl RemoteCluster {
             }
         });
         let from_server = stream::try_unfold((Box::pin(from_server), leader.clone()), |(mut from, leader)| async {
-            let next = while_running(|| leader.is_reachable(), from.try_next()).await??;
+            let next = leader.while_running(from.try_next()).await.map_err(stalled)??;
             Ok(next.map(|data| (data, (from, leader))))
         });
         let to_server = to_server.sink_map_err(|error| connection_lost(&error));
         let to_server = sink::unfold((to_server, leader), |(mut to, leader), data| async {
-            while_running(|| leader.is_reachable(), to.send(Message::Binary(data))).await??;
+            leader.while_running(to.send(Message::Binary(data))).await.map_err(stalled)??;
             Ok((to, leader))
         });
         Ok(VolumeLink::over_messages(self.runtime.clone(), from_server, to_server))
@@ -148,4 +148,8 @@ pub fn print_notes(totals: &TreeTotals) {
 fn connection_lost(error: &impl std::fmt::Display) -> io::Error {
     tracing::debug!(%error, "a volume's connection has ended");
     io::Error::other("the connection to its node or to the leader was lost; try again when both are up")
+}
+
+fn stalled(error: CliError) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, error.message)
 }

@@ -39,7 +39,7 @@ pub async fn upload(
         packed
     });
     let mut errors = Vec::new();
-    let code = remote.forward(to_say, io::sink(), &mut errors).await?;
+    let code = client.while_running(remote.forward(to_say, io::sink(), &mut errors)).await??;
     ended(code, &errors)?;
     packing.join().map_err(|_| CliError::new("failed to create the archive"))?.context(from.display())
 }

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     connection::Client,
     error::{CliResult, ErrorContext, FailureCause},
+    output::with_progress,
 };
 
 /// How often an image is sent while its pieces disappear. A concurrent push removes the pieces that it has joined.
@@ -54,7 +55,7 @@ impl<'a> ImagePush<'a> {
         name: &str,
         architecture: Option<&str>,
     ) -> CliResult<ImagePush<'a>> {
-        let receiver = ImageUpload::of(client, namespace, name)?.begin_with_inventory(&[]).await?;
+        let receiver = ask_receiver(&ImageUpload::of(client, namespace, name)?).await?;
         let architecture = architecture.or(receiver.architecture.as_deref()).unwrap_or(std::env::consts::ARCH);
         let staging = ImageStaging::create(architecture)?;
 
@@ -75,7 +76,7 @@ impl<'a> ImagePush<'a> {
 
     /// Asks again which layers can be skipped. A build may take long, and earlier images may have brought more layers.
     pub async fn refresh(&mut self, name: &Reference) -> CliResult {
-        self.receiver = self.upload(&name.to_string())?.begin_with_inventory(&[]).await?;
+        self.receiver = ask_receiver(&self.upload(&name.to_string())?).await?;
         self.note_pieces();
         self.skip_known_layers()
     }
@@ -200,6 +201,11 @@ impl<'a> ImagePush<'a> {
 pub async fn move_tag(client: &Client, namespace: &str, pin: &str) -> CliResult {
     let Some((image, manifest)) = pushed_images::unpinned(pin) else { return Ok(()) };
     ImageUpload::of(client, namespace, image)?.commit(image, manifest, &[], None).await.map(drop)
+}
+
+async fn ask_receiver(upload: &ImageUpload<'_>) -> CliResult<PushReceiver> {
+    let doing = || "waiting for a server, and a node that can store the image".to_owned();
+    with_progress(doing, upload.begin_with_inventory(&[])).await
 }
 
 /// The manifest, the configuration and the layers of an image, each with its file unless the export has skipped it.

@@ -15,14 +15,8 @@ use serde_json::{Value, json};
 use crate::{
     connection::{Api, Client},
     error::{CliError, CliResult, ErrorContext, FailureCause, foreign_messages, refused},
-    follow::{Wait, Watched},
+    follow::{OUTAGE_TIMEOUT, Wait, Watched},
 };
-
-/// How long a request is repeated while a server or the node is away: a new leader has its nodes within seconds.
-const RETRY_TIME: Duration = Duration::from_secs(7);
-
-/// How long an answer may take. The last chunk of a blob waits until the node has hashed all of it.
-const ANSWER_MAX: Duration = Duration::from_secs(600);
 
 /// How long the second copy may take: this, and the time of its bytes at the speed below.
 const COPY_MIN: Duration = Duration::from_secs(30);
@@ -113,36 +107,41 @@ impl<'a> ImageUpload<'a> {
     pub async fn read(&self, manifest: &str, digest: &str, offset: u64) -> CliResult<Result<Vec<u8>, Status>> {
         let path =
             format!("{}/{CONTENT}?manifest={manifest}&digest={digest}&offset={offset}", self.images.path(&self.object));
-        let read = async {
-            let mut body = match self.client.stream(&path, "*/*").await? {
-                Ok(body) => body,
+        let read = async |server: &Client| {
+            let mut body = match server.stream(&path, "*/*").await? {
+                Err(status) if is_transient(&status) => return Err(unavailable(status.message())),
                 Err(status) => return Ok(Err(status)),
+                Ok(body) => body,
             };
             let mut chunk = Vec::new();
             while let Some(piece) = body.chunk().await {
                 chunk.extend_from_slice(&piece);
             }
-            if body.is_broken { Err(CliError::new("the connection to the server broke")) } else { Ok(Ok(chunk)) }
+            if body.is_broken { Err(unavailable("the connection to the server broke")) } else { Ok(Ok(chunk)) }
         };
-        tokio::time::timeout(ANSWER_MAX, read).await.context("the server is not responding")?
+        self.transfer(read).await
     }
 
-    /// Every request of a push may be made twice.
     async fn request(&self, method: Method, query: &str, body: Bytes) -> CliResult<Value> {
         let path = format!("{}/{CONTENT}{query}", self.images.path(&self.object));
-        let attempt = async |server: &Client| {
-            let sent = server.send(method.clone(), &path, "application/octet-stream", body.clone());
-            let why = match tokio::time::timeout(ANSWER_MAX, sent).await {
-                Ok(Ok(Ok(answer))) => return Ok(answer),
-                Ok(Ok(Err(status))) if [429, 503, 504].contains(&status.code()) => status.message().to_owned(),
-                Ok(Ok(Err(status))) if status.code() >= 500 => return Err(explained(&status).caused_by(None)),
-                Ok(Ok(Err(status))) => return Err(explained(&status)),
-                Ok(Err(error)) => error.message,
-                Err(_) => return Err(interrupted("the server is not responding")),
-            };
-            Err(interrupted(&why).caused_by(FailureCause::Unavailable))
+        let send = async |server: &Client| match server
+            .send(method.clone(), &path, "application/octet-stream", body.clone())
+            .await?
+        {
+            Err(status) if is_transient(&status) => Err(unavailable(status.message())),
+            response => Ok(response),
         };
-        Wait::retrying(self.client, RETRY_TIME).request(attempt).await
+        match self.transfer(send).await {
+            Ok(response) => response.map_err(|status| explained(&status)),
+            Err(error) if error.is_unavailable() => Err(interrupted(&error.message).caused_by(error.cause)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes a request, which may take any time while bytes move. If it fails, it is repeated on any server.
+    async fn transfer<T>(&self, send: impl AsyncFn(&Client) -> CliResult<T>) -> CliResult<T> {
+        let attempt = async |server: &Client| server.while_running(send(server)).await?;
+        Wait::retrying(self.client, OUTAGE_TIMEOUT).request(attempt).await
     }
 
     /// Waits until as many nodes have the image as the answer to its commit says.
@@ -174,6 +173,15 @@ pub fn interrupted(why: &str) -> CliError {
         "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
              complete",
     )
+}
+
+/// Returns whether a request failed only because the link, a server or the node was busy or down.
+fn is_transient(status: &Status) -> bool {
+    matches!(status.code(), 408 | 429 | 502..=504)
+}
+
+fn unavailable(why: &str) -> CliError {
+    CliError::new(why).caused_by(FailureCause::Unavailable)
 }
 
 fn explained(status: &Status) -> CliError {

@@ -137,7 +137,7 @@ impl<'a> ReceiverPod<'a> {
         });
 
         let mut output = Vec::new();
-        let code = remote.forward(queued, &mut output, io::sink()).await;
+        let code = self.client.while_running(remote.forward(queued, &mut output, io::sink())).await.flatten();
         *replies = serde_json::Deserializer::from_slice(&output).into_iter().map_while(Result::ok).collect();
         writer.join().map_err(|_| CliError::new("failed to read the files"))??;
 

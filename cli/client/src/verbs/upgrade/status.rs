@@ -47,8 +47,11 @@ pub async fn get(client: &Client) -> Result<UpgradeStatus, RequestFailure> {
 pub async fn answer<T: DeserializeOwned>(
     request: impl Future<Output = CliResult<ObjectResult>>,
 ) -> Result<T, RequestFailure> {
-    let answer = tokio::time::timeout(ANSWER_MAX, request).await.context("the server does not respond")???;
-    Ok(serde_json::from_value(answer).context("the server's response")?)
+    decode(tokio::time::timeout(ANSWER_MAX, request).await.context("the server does not respond")??)
+}
+
+pub fn decode<T: DeserializeOwned>(response: ObjectResult) -> Result<T, RequestFailure> {
+    Ok(serde_json::from_value(response?).context("the server's response")?)
 }
 
 /// Messages quote machines, which get no say over the terminal.
