@@ -54,6 +54,10 @@ pub struct ProjectFacts {
     pub heads: Answers<PathBuf, String>,
     /// Whether the repository of a directory has a commit, or `None` if Git cannot tell.
     pub commits: Answers<(PathBuf, String), Option<bool>>,
+    /// The committer's date of a commit, in seconds since 1970.
+    pub commit_times: Answers<(PathBuf, String), Option<i64>>,
+    /// Whether the first commit is certainly the second, or one of its ancestors.
+    pub known_ancestors: Answers<(PathBuf, String, String), bool>,
     /// Whether a commit is certainly no ancestor of the one that a directory is at.
     pub missing_ancestors: Answers<(PathBuf, String), bool>,
     /// Whether a checkout was never at a commit, and has nothing of the default branch from after a time.

@@ -4,6 +4,7 @@ pub(crate) mod conversion;
 mod external_volumes;
 mod inline_values;
 pub mod literals;
+mod overtaken;
 pub mod rollback;
 mod salts;
 mod selection;
@@ -31,7 +32,10 @@ use copepod_api::{
 use copepod_compose::{ComposeBuild, ComposeSteps, RemovedFiles};
 use serde_json::{Value, json};
 
-pub use self::conversion::{ComposeConversion, convert_offline};
+pub use self::{
+    conversion::{ComposeConversion, convert_offline},
+    overtaken::DeployStart,
+};
 use self::{
     conversion::{ComposeConverter, built_in_kind},
     warnings::ProjectWarnings,
@@ -39,7 +43,7 @@ use self::{
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
-    compose::variables::report::VariableReport,
+    compose::{ProjectInput, variables::report::VariableReport},
     facts::ProjectFacts,
     identity::{ProjectBasis, ProjectClues, ProjectUse, identify},
     images::{ImageDigests, NEEDS_RELEASE, pushes, remove_pins},
@@ -79,6 +83,8 @@ pub struct DeployIntent {
     pub is_for_names_only: bool,
     /// Who applies the files of this machine. This is `None` for a command that sends none.
     pub deployer: Option<Deployer>,
+    /// What the first decision of this command has found.
+    pub start: Option<DeployStart>,
 }
 
 #[derive(Default)]
@@ -102,6 +108,16 @@ pub struct DeployPlan {
     pub literal_changes: literals::LiteralChanges,
     /// The manifests are for Kubernetes, so their probes and hooks may contain the values of variables.
     pub is_portable: bool,
+    /// For the intent of a command that plans again.
+    pub start: Option<DeployStart>,
+}
+
+/// What a command needs before it builds.
+pub struct BuildPlan {
+    /// The images that the Compose files say how to build.
+    pub builds: Vec<ComposeBuild>,
+    pub variables: VariableReport,
+    pub start: Option<DeployStart>,
 }
 
 impl DeployIntent {
@@ -155,6 +171,7 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     }
 
     let (commit, warning) = ask_git(order.as_ref())?;
+    let commit = plan.start.as_ref().map_or(commit, |start| start.commit.clone());
     let is_hazard = plan.hazards.iter().any(|hazard| hazard.id.is_of(HazardKind::Reverts));
     plan.warnings.extend(warning.filter(|_| !is_hazard));
     plan.request.release = order.map(|order| ReleaseOrder { commit, digests: plan.images.resolved(), ..order });
@@ -162,19 +179,16 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     Ok(plan)
 }
 
-/// Returns the images that the Compose files say how to build, and the report on the variables.
-pub fn builds(
-    intent: &DeployIntent,
-    checkout: &ProjectCheckout,
-    facts: &ProjectFacts,
-) -> Decided<(Vec<ComposeBuild>, VariableReport)> {
+pub fn builds(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<BuildPlan> {
     if checkout.compose.is_empty() {
         let hint = "put a compose.yaml beside the Dockerfile, such as `services: {web: {build: ., ports: [80:8080]}}`";
         return Err(ProjectError::new("--build requires a Compose file").hint(hint).into());
     }
 
-    let conversion = ComposeConverter::read(intent, checkout, facts)?.convert()?;
-    Ok((conversion.steps.builds, conversion.variables))
+    let converter = ComposeConverter::read(intent, checkout, facts)?;
+    let start = if let [project] = &converter.projects[..] { DeployStart::of(project, facts)? } else { None };
+    let conversion = converter.convert()?;
+    Ok(BuildPlan { builds: conversion.steps.builds, variables: conversion.variables, start })
 }
 
 /// Says what to do about a live object that an apply leaves behind.
@@ -331,8 +345,7 @@ fn plan_compose(
     plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
     plan.hazards.extend(projects.iter().flat_map(|project| project.inputs.hazards.iter().cloned()));
     if let ([project], false) = (&projects[..], intent.is_for_names_only) {
-        plan.hazards.extend(stale::revert_hazard(project, facts)?);
-        plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
+        review_checkout(intent, project, &steps, facts, plan)?;
     }
     if let Some(prune) = &mut plan.request.prune {
         prune.keep = steps.idle.iter().filter_map(deletion).map(|kept| kept.place).collect();
@@ -348,6 +361,7 @@ fn plan_compose(
         // A change of variables and a rollback print no warnings about the files, so they keep those of their source.
         if !project.is_replay() {
             source.warnings = warnings.counts();
+            source.commit_time = plan.start.as_ref().and_then(|start| start.commit_time);
         }
         if let Some(deployer) = &intent.deployer {
             plan.hazards.extend(untracked::review(deployer, project, &steps, &mut source));
@@ -359,6 +373,22 @@ fn plan_compose(
     plan.variables = variables;
     plan.images = images;
     Ok(order)
+}
+
+/// Adds the hazards of a checkout that is behind the project's releases.
+fn review_checkout(
+    intent: &DeployIntent,
+    project: &ProjectInput,
+    steps: &ComposeSteps,
+    facts: &ProjectFacts,
+    plan: &mut DeployPlan,
+) -> Decided<()> {
+    plan.start = if intent.start.is_some() { intent.start.clone() } else { DeployStart::of(project, facts)? };
+    if let Some(start) = &plan.start {
+        plan.hazards.extend(stale::revert_hazard(project, start, facts)?);
+    }
+    plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
+    Ok(())
 }
 
 fn removal_hazard(namespace: &str, files: &RemovedFiles) -> Hazard {
@@ -422,10 +452,7 @@ fn deletion(object: &Value) -> Option<TxnObject<ObjectManifest>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        compose::ProjectInput,
-        paths::{SourcePath, SourcePaths},
-    };
+    use crate::paths::{SourcePath, SourcePaths};
 
     #[test]
     fn the_files_of_one_compose_project_are_pruned_as_the_set_of_the_first() {

@@ -85,6 +85,10 @@ async fn answer(client: &Client, facts: &mut ProjectFacts) -> CliResult {
         }),
         fill_locally(&mut facts.heads, |directory| git::commit(directory)),
         fill_locally(&mut facts.commits, |(directory, commit)| git::has_commit(directory, commit)),
+        fill_locally(&mut facts.commit_times, |(directory, commit)| git::commit_time(directory, commit)),
+        fill_locally(&mut facts.known_ancestors, |(directory, ancestor, commit)| {
+            git::is_known_ancestor(directory, ancestor, commit)
+        }),
         fill_locally(&mut facts.missing_ancestors, |(directory, commit)| git::is_missing_commit(directory, commit)),
         fill_locally(&mut facts.unseen_commits, |(directory, commit, since)| {
             git::is_unseen_commit(directory, commit, *since) == Some(true)

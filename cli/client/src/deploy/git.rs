@@ -34,6 +34,27 @@ pub fn has_commit(directory: &Path, commit: &str) -> Option<bool> {
     is_complete.then_some(false)
 }
 
+/// Returns the committer's date of one of the repository's commits, in seconds since 1970.
+pub fn commit_time(directory: &Path, commit: &str) -> Option<i64> {
+    let listed = git(directory, &["rev-list", "--timestamp", "--max-count=1", commit.trim_end_matches("-dirty")])?;
+    listed.split(' ').next()?.parse().ok()
+}
+
+/// Returns whether the commit of a release is certainly in the history of one of the repository's commits.
+pub fn is_known_ancestor(directory: &Path, ancestor: &str, commit: &str) -> bool {
+    let [ancestor, commit] = [ancestor, commit].map(|commit| commit.trim_end_matches("-dirty"));
+    if !ancestor.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return false;
+    }
+    if git(directory, &["merge-base", "--is-ancestor", ancestor, commit]).is_some() {
+        return true;
+    }
+
+    // The oldest commits of a shallow clone still list their parents.
+    let oldest = git(directory, &["rev-list", "--max-parents=0", "--pretty=raw", commit]).unwrap_or_default();
+    oldest.lines().any(|line| line.strip_prefix("parent ") == Some(ancestor))
+}
+
 /// Returns whether the commit of a release is certainly not in the history of the checkout at `directory`.
 pub fn is_missing_commit(directory: &Path, commit: &str) -> bool {
     let commit = commit.trim_end_matches("-dirty");
@@ -158,7 +179,12 @@ mod tests {
         }
 
         run("clone --no-local --depth 1 . shallow");
-        assert!(!is_missing_commit(&top.join("shallow"), &old));
+        let shallow = top.join("shallow");
+        assert!(!is_missing_commit(&shallow, &old));
+        assert!(is_known_ancestor(&shallow, &old, &format!("{new}-dirty")), "its parent");
+        assert!(!is_known_ancestor(&shallow, &"1".repeat(40), &new));
+        assert_eq!([is_known_ancestor(top, &old, &new), is_known_ancestor(top, &new, &old)], [true, false]);
+        assert_eq!(commit_time(&shallow, &new), Some(run("log -1 --format=%ct").parse().unwrap()));
 
         run(&format!("checkout {old}"));
         assert!(is_missing_commit(top, &new));

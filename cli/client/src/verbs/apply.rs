@@ -23,7 +23,7 @@ use copepod_base::lock;
 use copepod_project::{
     checkout::ProjectCheckout,
     manifest::ObjectManifest,
-    plan::{self, DeployIntent, DeployPlan, deletion_advice},
+    plan::{self, BuildPlan, DeployIntent, DeployPlan, deletion_advice},
 };
 use serde_json::json;
 
@@ -121,8 +121,10 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     let hint =
         Mutex::new(Some("nothing was applied; run the command again, which reuses what was uploaded".to_owned()));
     let work = async {
-        let (builds, variables) = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
+        let BuildPlan { builds, variables, start } =
+            gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
         deploy::print_local_inputs(&variables);
+        intent.start = start;
 
         // The review needs the built images. Their push moves no tag, so it changes nothing that runs.
         intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder, apply.pull).await?;
@@ -172,13 +174,14 @@ async fn send_and_wait(
     let waits = apply.waits(checkout);
     let turn_timeout = apply.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut has_warned = false;
-    let decide = async || gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await;
+    let mut intent = intent.clone();
+    let namespace = intent.namespace.clone();
     let attempt = async || {
-        let mut plan = decide().await?;
+        let mut plan = decide(client, &mut intent, checkout).await?;
         while let Some(order) = plan.request.release.as_ref().filter(|_| waits)
             && turns::await_previous(client, &order.namespace, &order.project, turn_timeout).await?
         {
-            plan = decide().await?;
+            plan = decide(client, &mut intent, checkout).await?;
         }
         if !std::mem::replace(&mut has_warned, true) {
             deploy::warn(&plan);
@@ -190,7 +193,7 @@ async fn send_and_wait(
             }
         }
         let home = plan.request.release.as_ref().map(|order| order.namespace.clone()).unwrap_or_default();
-        let applied = send(apply, intent, &plan, client).await?;
+        let applied = send(apply, &intent, &plan, client).await?;
 
         let mut follower = ReleaseFollower::of(client, &home, &applied.response);
         if let Some(follower) = &mut follower {
@@ -200,7 +203,7 @@ async fn send_and_wait(
         }
         Ok((plan.manifests, follower, applied))
     };
-    let (manifests, mut release, applied) = turns::retrying(client, &intent.namespace, turn_timeout, attempt).await?;
+    let (manifests, mut release, applied) = turns::retrying(client, &namespace, turn_timeout, attempt).await?;
     let deferred = &applied.deferred;
     if let Some(release) = &mut release {
         match waits {
@@ -237,6 +240,13 @@ async fn send_and_wait(
     addresses::check(client, &manifests, timeout).await?;
     sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;
     Ok(())
+}
+
+/// Plans the apply. The intent keeps what the first plan has found, so that a later one notices what came in between.
+async fn decide(client: &Client, intent: &mut DeployIntent, checkout: &ProjectCheckout) -> CliResult<DeployPlan> {
+    let plan = gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await?;
+    intent.start.clone_from(&plan.start);
+    Ok(plan)
 }
 
 fn default_timeout(manifests: &[ObjectManifest]) -> Duration {

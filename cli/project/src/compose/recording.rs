@@ -39,6 +39,9 @@ pub struct ProjectRecording {
     /// The warnings of the apply, without their positions, and how often it had each.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub warnings: BTreeMap<String, usize>,
+    /// The date of the release's commit, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit_time: Option<i64>,
     /// The variables of the shell that it has used.
     pub environment: BTreeMap<String, String>,
     /// Without the variables that nothing has used, and those that the project's variables replace.
@@ -144,6 +147,7 @@ impl ProjectRecording {
             has_recalled_env_files: self.has_recalled_env_files,
             inputs: self.inputs.clone(),
             warnings: self.warnings.clone(),
+            commit_time: self.commit_time,
             file_senders: self.file_senders.clone(),
             variable_senders: self.variable_senders.clone(),
             ..ProjectRecording::default()

@@ -11,29 +11,30 @@ use copepod_api::{
     compose::SERVICE_LABEL,
     hazards::{Hazard, HazardKind},
     json::{at, text, text_at},
+    releases::Release,
 };
 use serde_json::Value;
 
+use super::overtaken::DeployStart;
 use crate::{Decided, compose::ProjectInput, facts::ProjectFacts, manifest::ObjectManifest};
 
-/// Returns a hazard if the checkout would replace a release whose commit it has never seen.
-pub(super) fn revert_hazard(project: &ProjectInput, facts: &ProjectFacts) -> Decided<Option<Hazard>> {
-    let (Some(directory), Some(live), Some(since)) = (project.directory(), project.stored.live(), live_since(project))
-    else {
-        return Ok(None);
-    };
+/// Returns a hazard if the checkout would replace a live or migrating release whose commit is ahead of it.
+pub(super) fn revert_hazard(
+    project: &ProjectInput,
+    start: &DeployStart,
+    facts: &ProjectFacts,
+) -> Decided<Option<Hazard>> {
+    let (Some(directory), Some(history)) = (project.directory(), &project.stored.history) else { return Ok(None) };
 
-    let commit = &live.spec.commit;
-    if !*facts.missing_ancestors.get((directory.to_owned(), commit.clone()))?
-        || !*facts.unseen_commits.get((directory.to_owned(), commit.clone(), since))?
-    {
-        return Ok(None);
+    for release in history.migrating().into_iter().chain(history.live()) {
+        if is_unseen(project, release, facts)? || start.is_overtaken_by(release, directory, facts)? {
+            let subject = format!("{}/{}", project.stored.namespace, release.spec.project);
+            let effect = format!("revert release {}, whose commit this checkout does not contain", release.spec.number);
+            let fix = format!("to keep its changes, pull or merge commit {:.8}, and apply again", release.spec.commit);
+            return Ok(Some(Hazard::new(HazardKind::Reverts, subject, effect).with_fix(fix)));
+        }
     }
-
-    let subject = format!("{}/{}", project.stored.namespace, live.spec.project);
-    let effect = format!("revert release {}, whose commit this checkout does not contain", live.spec.number);
-    let fix = format!("to keep its changes, pull or merge commit {commit:.8}, and apply again");
-    Ok(Some(Hazard::new(HazardKind::Reverts, subject, effect).with_fix(fix)))
+    Ok(None)
 }
 
 /// Returns a hazard for each service of the live release that a stale checkout deletes with the `obsolete` objects.
@@ -72,6 +73,17 @@ pub(super) fn deletion_hazards(
     Ok(deleted.iter().map(hazard).collect())
 }
 
+/// Returns whether the checkout is certainly missing a release's commit, and has never seen it.
+fn is_unseen(project: &ProjectInput, release: &Release, facts: &ProjectFacts) -> Decided<bool> {
+    let (Some(directory), Some(since)) = (project.directory(), first_deployed(project, release)) else {
+        return Ok(false);
+    };
+
+    let commit = &release.spec.commit;
+    Ok(*facts.missing_ancestors.get((directory.to_owned(), commit.clone()))?
+        && *facts.unseen_commits.get((directory.to_owned(), commit.clone(), since))?)
+}
+
 /// Returns whether the checkout is certainly missing the live release's commit, and has not merged its files.
 fn is_stale(project: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
     let (Some(directory), Some(live)) = (project.directory(), project.stored.live()) else { return Ok(false) };
@@ -79,7 +91,9 @@ fn is_stale(project: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
         return Ok(false);
     }
 
-    let (Some(source), Some(since)) = (&project.stored.recording, live_since(project)) else { return Ok(true) };
+    let (Some(source), Some(since)) = (&project.stored.recording, first_deployed(project, live)) else {
+        return Ok(true);
+    };
 
     let names = source.input_names().files;
     let files = names.iter().zip(source.files.iter().map(|(_, text)| text));
@@ -88,9 +102,8 @@ fn is_stale(project: &ProjectInput, facts: &ProjectFacts) -> Decided<bool> {
     Ok(!facts.merged_files.get_all(questions)?.into_iter().all(|is_merged| *is_merged))
 }
 
-/// Returns when the live release's commit was first deployed. A change of variables repeats that commit.
-fn live_since(project: &ProjectInput) -> Option<Timestamp> {
-    let live = project.stored.live()?;
-    let of_commit = project.stored.history.as_ref()?.all().iter().filter(|it| it.spec.commit == live.spec.commit);
+/// Returns when a release's commit was first deployed. A change of variables repeats that commit.
+fn first_deployed(project: &ProjectInput, release: &Release) -> Option<Timestamp> {
+    let of_commit = project.stored.history.as_ref()?.all().iter().filter(|it| it.spec.commit == release.spec.commit);
     of_commit.filter_map(|release| release.metadata.creation_timestamp).min()
 }

@@ -42,6 +42,8 @@ pub(super) struct SimulatedDisk {
     pub merged: Vec<String>,
     /// Whether no checkout has been at another's commit, or has pulled since.
     pub has_unseen_commits: bool,
+    /// Whether no checkout knows its ancestors.
+    pub is_shallow: bool,
 }
 
 /// A checkout of a Git repository with one commit, which its clones share.
@@ -84,8 +86,11 @@ impl SimulatedClient<'_> {
         fill(&mut facts.scratch_paths, |_| false);
         fill(&mut facts.heads, |directory| disk.repository(directory).map_or(String::new(), |it| it.commit.clone()));
         fill(&mut facts.commits, |(directory, commit)| disk.repository(directory).map(|it| it.commit == *commit));
+        // The first digit of a commit is its date, if it is a decimal one.
+        fill(&mut facts.commit_times, |(_, commit)| commit.get(..1)?.parse().ok());
+        fill(&mut facts.known_ancestors, |(_, ancestor, commit)| ancestor == commit);
         fill(&mut facts.missing_ancestors, |(directory, commit)| {
-            !commit.is_empty() && disk.repository(directory).is_some_and(|it| it.commit != *commit)
+            !disk.is_shallow && !commit.is_empty() && disk.repository(directory).is_some_and(|it| it.commit != *commit)
         });
         fill(&mut facts.unseen_commits, |_| disk.has_unseen_commits);
         fill(&mut facts.merged_files, |(_, text, _)| disk.merged.contains(text));

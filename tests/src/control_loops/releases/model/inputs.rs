@@ -11,7 +11,7 @@ use copepod_project::{
         recording::{InputNames, ProjectRecording},
     },
     paths::{SourcePath, SourcePaths},
-    plan::{DeployIntent, DeployPlan, plan},
+    plan::{DeployIntent, DeployPlan, DeployStart, plan},
 };
 
 use super::{client::SimulatedRepository, kept_variables::Shop, server};
@@ -25,6 +25,11 @@ impl Shop {
     /// Plans a command line in a new clone with these files. `COMPOSE_FILE=A:B` stands for a line in its `.env`, and
     /// `-C DIRECTORY` for a checkout that gives the project its name.
     fn plan(&self, line: &str, files: &[(&str, &str)]) -> Result<DeployPlan, String> {
+        self.plan_from(None, line, files)
+    }
+
+    /// Does the same for a command that has begun earlier.
+    fn plan_from(&self, start: Option<DeployStart>, line: &str, files: &[(&str, &str)]) -> Result<DeployPlan, String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let values = |flag: &str| -> Vec<String> {
             words.windows(2).filter(|pair| pair[0] == flag).map(|pair| pair[1].replace("''", "")).collect()
@@ -74,7 +79,8 @@ impl Shop {
         let checkout = ProjectCheckout { paths, ..ProjectCheckout::of_compose(project) };
 
         let prunes = words.contains(&"--prune");
-        let intent = DeployIntent { namespace: "default".into(), prunes, prunes_services: true, ..Default::default() };
+        let intent =
+            DeployIntent { namespace: "default".into(), prunes, prunes_services: true, start, ..Default::default() };
         self.client().decide(|facts| plan(&intent, &checkout, facts))
     }
 
@@ -304,6 +310,49 @@ fn replacing_a_release_whose_commit_was_never_seen_is_a_hazard() {
         shop.deploy("-C /current/shop", &[MAIN]);
         assert_eq!(shop.deploy(line, &[MAIN]), expected, "{line} {is_unseen}");
     }
+}
+
+#[test]
+fn of_two_deploys_at_once_the_older_commit_does_not_replace_the_newer() {
+    // A commit's digit is its date, and a letter has none.
+    for (own, other, is_shallow, began_first, is_hazard) in [
+        ("2", "3", true, true, true),
+        ("2", "3", true, false, true),
+        ("2", "3", false, true, true),
+        ("2", "3", false, false, false),
+        ("3", "2", true, true, false),
+        ("3", "3", true, true, false),
+        ("3", "a", true, true, true),
+        ("3", "a", true, false, false),
+    ] {
+        let mut shop = Shop::new();
+        shop.disk.is_shallow = is_shallow;
+        shop.add_checkout("/own/shop", own);
+        shop.add_checkout("/other/shop", other);
+
+        let start = shop.plan("-C /own/shop", &[MAIN]).unwrap().start.filter(|_| began_first);
+        shop.deploy("-C /other/shop", &[MAIN]);
+        shop.set("MODE", Some("changed"));
+
+        let hazards = shop.plan_from(start, "-C /own/shop", &[MAIN]).unwrap().hazards;
+        let ids: Vec<&str> = hazards.iter().map(|hazard| hazard.id.as_str()).collect();
+        let expected = Vec::from_iter(is_hazard.then_some("reverts:default/shop"));
+        assert_eq!(ids, expected, "{own} {other} {is_shallow} {began_first}");
+    }
+}
+
+#[test]
+fn a_release_has_the_commit_that_its_command_began_at() {
+    let mut shop = Shop::new();
+    shop.add_checkout("/own/shop", "2");
+    let start = shop.plan("-C /own/shop", &[MAIN]).unwrap().start;
+
+    shop.disk.repositories[0].commit = "3".repeat(40);
+    shop.deploy("-C /own/shop", &[MAIN]);
+
+    let plan = shop.plan_from(start, "-C /own/shop", &[MAIN]).unwrap();
+    assert_eq!(plan.request.release.unwrap().commit, "2".repeat(40));
+    assert_eq!(plan.hazards[0].id.as_str(), "reverts:default/shop");
 }
 
 #[test]

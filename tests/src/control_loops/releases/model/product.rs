@@ -268,6 +268,7 @@ impl Product {
             repositories: Vec::new(),
             merged: Vec::new(),
             has_unseen_commits: false,
+            is_shallow: false,
         };
         SimulatedClient { view: &self.cluster.view, node: &self.node, disk: &DISK, refresh: None }
     }
