@@ -17,11 +17,6 @@ pub struct AlertRule {
     pub wait: i64,
 }
 
-impl AlertRule {
-    /// `SiteFailing` while most requests still succeed.
-    pub const GATEWAY_ERRORS: AlertRule = AlertRule { severity: AlertSeverity::Warning, ..AlertRule::SITE_FAILING };
-}
-
 macro_rules! rules {
     ($($constant:ident: $name:literal $severity:ident $wait:literal,)*) => {
         impl AlertRule {

@@ -53,6 +53,10 @@ const NO_NAME_SERVER: AlertRule = AlertRule { wait: 15, ..AlertRule::NODE_DEGRAD
 /// This cause of `NodeDegraded` is listed at once, because nothing can be deployed to the node.
 pub(crate) const TAKES_NO_PODS: AlertRule = AlertRule { wait: 60, ..AlertRule::NODE_DEGRADED };
 
+/// The stage of `SiteFailing` in which most requests still succeed.
+pub(crate) const SITE_PARTLY_FAILING: AlertRule =
+    AlertRule { severity: AlertSeverity::Warning, ..AlertRule::SITE_FAILING };
+
 /// A workload that is missing ready pods although no alert says so. It is listed as a problem, but sends no alert.
 pub(crate) const REPLICAS_NOT_READY: AlertRule =
     AlertRule { name: "ReplicasNotReady", severity: AlertSeverity::Warning, wait: 0 };

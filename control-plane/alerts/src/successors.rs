@@ -16,7 +16,7 @@ use copepod_controllers::storage::claim_users;
 use copepod_problems::{Alert, AlertRule, FindingSubject};
 use copepod_store::View;
 
-use crate::rules::{Symptom, release_histories, top_owner};
+use crate::rules::{SITE_PARTLY_FAILING, Symptom, release_histories, top_owner};
 
 /// The ways in which the pods of a workload do not serve. None is better than another.
 const OF_PODS: &[AlertRule] =
@@ -101,7 +101,7 @@ impl<'a> SuccessorSearch<'a> {
         let mut found = rules.filter_map(|rule| self.by_id.get(&(rule.name, &alert.object)).copied());
 
         // A site that is up again with a few errors is no longer down.
-        found.find(|symptom| alert.name != AlertRule::SITE_DOWN.name || symptom.rule != AlertRule::GATEWAY_ERRORS)
+        found.find(|symptom| alert.name != AlertRule::SITE_DOWN.name || symptom.rule != SITE_PARTLY_FAILING)
     }
 
     /// Each release is another object.

@@ -8,6 +8,8 @@ use std::{collections::VecDeque, fmt, ops::RangeInclusive};
 use copepod_api::RequestCounts;
 use copepod_problems::AlertRule;
 
+use crate::rules::SITE_PARTLY_FAILING;
+
 const STRETCH_SECONDS: i64 = 30;
 
 /// So many stretches in a row have to be bad, which takes a minute and a half.
@@ -91,7 +93,7 @@ impl RecentRequests {
             return Some((AlertRule::SITE_FAILING, failures));
         }
 
-        let has_fired = was_critical || previous == Some(AlertRule::GATEWAY_ERRORS);
+        let has_fired = was_critical || previous == Some(SITE_PARTLY_FAILING);
         let since_outage = self.bad_stretches(&CRITICAL, 1).filter(|_| self.is_recovering && !has_fired);
         self.is_recovering = since_outage.is_some();
         if let Some(failures) = since_outage {
@@ -106,7 +108,7 @@ impl RecentRequests {
         if has_fired && warning.is_none() {
             self.samples.clear();
         }
-        warning.map(|failures| (AlertRule::GATEWAY_ERRORS, failures))
+        warning.map(|failures| (SITE_PARTLY_FAILING, failures))
     }
 
     /// A site that is about to be critical gets one notification instead of two.
