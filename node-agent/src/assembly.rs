@@ -1,6 +1,10 @@
 //! Builds the parts of an agent from the bottom up, gives each what it needs, and runs their loops.
 
-use std::{future::pending, net::IpAddr, sync::Arc};
+use std::{
+    future::pending,
+    net::IpAddr,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use copepod_api::{Timestamp, json::set_field};
 use copepod_assignments::{Assignments, Journal, NodeViewReader};
@@ -90,7 +94,7 @@ pub async fn run_agent(
     let (settings, plugins) = (&config.settings.resources, config.device_plugins.as_deref());
     let pod_resources = plugins.map(|plugins| plugins.with_file_name("pod-resources"));
     let pod_resources = pod_resources.as_ref().map(|at| pod_resources::serve(at, devices.clone(), &workers));
-    let disks = &DiskKeeper::new(node, config, host, images, &lower.pushed, lower.storage.clone());
+    let disks = &DiskKeeper::new(node, config, host, images, &lower.pushed, lower.storage.clone(), &lower.attainable);
     let has_one_disk = copepod_base::disk::share_file_system(&config.data_dir, &config.images_dir);
     let eviction =
         EvictionManager { node, settings, has_one_disk, workers: &workers, host, runtime, disks, conditions, events };
@@ -198,6 +202,8 @@ struct LowerLayers {
     csi: Arc<NodeCsi>,
     pushed: Arc<NodePushedImages>,
     images: Arc<ImageManager>,
+    /// `ImageStoreDisk::attainable`. No warning fires before the first measurement.
+    attainable: Arc<AtomicU64>,
     devices: Arc<DeviceManager>,
 }
 
@@ -236,6 +242,7 @@ impl LowerLayers {
             csi: Arc::new(csi),
             node: Arc::new(node),
             statuses: Arc::default(),
+            attainable: Arc::new(AtomicU64::new(u64::MAX)),
             assignments: Arc::new(assignments),
             journal,
             api,
@@ -303,7 +310,8 @@ impl LowerLayers {
         let LowerLayers { node, view, storage, csi, events, images, .. } = self;
         let (runtime, settings, api) = (backends.runtime.clone(), config.kubelet_configuration(), self.api.clone());
         let streams = Arc::new(PodStreams::new(node.clone(), workers.clone(), runtime.clone()));
-        let disks = NodeDisks::new(node.clone(), storage.clone(), workers.clone(), image_store_disk(config));
+        let image_store = image_store_disk(config, self.attainable.clone());
+        let disks = NodeDisks::new(node.clone(), storage.clone(), workers.clone(), image_store);
         let metrics = NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), disks, backends);
         let api = KubeletApi::new(node.clone(), settings, api, dial.clone(), workers.clone(), streams.clone(), metrics);
         let api = Arc::new(api);
@@ -354,11 +362,11 @@ impl LowerLayers {
 }
 
 /// Returns `None` with a CRI runtime, which keeps the images itself.
-fn image_store_disk(config: &AgentConfig) -> Option<ImageStoreDisk> {
+fn image_store_disk(config: &AgentConfig, attainable: Arc<AtomicU64>) -> Option<ImageStoreDisk> {
     let policy = config.settings.resources.disk_policies(&config.data_dir, &config.images_dir).images;
     let is_embedded = config.settings.runtime() == RuntimeChoice::Embedded;
 
-    is_embedded.then(|| ImageStoreDisk { path: config.images_dir.clone(), policy })
+    is_embedded.then(|| ImageStoreDisk { path: config.images_dir.clone(), policy, attainable })
 }
 
 /// A limit that the operator has set is enforced or refused. The default applies where it can.

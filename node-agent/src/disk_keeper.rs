@@ -3,10 +3,12 @@
 //! `copepod_base::disk` decides when. The least valuable is deleted first: unused images can be fetched again,
 //! old logs are seldom read, and an old copy of a volume may be somebody's last way to undo a mistake.
 
+mod unneeded_images;
+
 use std::{
     io,
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -25,6 +27,7 @@ use copepod_settings::ImageRetention;
 use copepod_volume_manager::LocalVolumes;
 use tokio::sync::Mutex;
 
+use self::unneeded_images::UnneededImages;
 use crate::config::AgentConfig;
 
 /// The interval between readings of the free space.
@@ -45,6 +48,8 @@ pub struct DiskKeeper<'a> {
     images: &'a dyn ImageBackend,
     pushed: &'a NodePushedImages,
     volumes: Arc<LocalVolumes>,
+    /// `ImageStoreDisk::attainable`.
+    attainable: &'a AtomicU64,
     /// The lock is held during a round.
     last_cleanups: Mutex<LastCleanups>,
 }
@@ -64,17 +69,21 @@ impl<'a> DiskKeeper<'a> {
         images: &'a dyn ImageBackend,
         pushed: &'a NodePushedImages,
         volumes: Arc<LocalVolumes>,
+        attainable: &'a AtomicU64,
     ) -> DiskKeeper<'a> {
         let images_dir = &config.images_dir;
         let retention = config.image_retention();
+        let last_cleanups = Mutex::default();
 
-        DiskKeeper { node, images_dir, retention, host, images, pushed, volumes, last_cleanups: Mutex::default() }
+        DiskKeeper { node, images_dir, retention, host, images, pushed, volumes, attainable, last_cleanups }
     }
 
     /// Runs for as long as the agent does.
     pub async fn run(&self) {
         let mut last_expiry = Instant::now();
+        let mut unneeded_images = UnneededImages::new(self);
         loop {
+            unneeded_images.check().await;
             self.reclaim().await;
             if last_expiry.elapsed() >= LOG_EXPIRY_INTERVAL {
                 self.expire_logs().await;
@@ -134,9 +143,7 @@ impl<'a> DiskKeeper<'a> {
         }
 
         let has_succeeded = self.remove_images(request).await;
-        if request.bytes > 0 {
-            self.pushed.remove_abandoned().await;
-        }
+        self.pushed.remove_abandoned().await;
         if has_succeeded {
             last.images = Some((Instant::now(), self.images_disk()));
         }

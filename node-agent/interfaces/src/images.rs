@@ -6,7 +6,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 
-pub use self::gc_request::ImageGcRequest;
+pub use self::gc_request::{ImageGcRequest, NeededImages};
 use crate::{error::BackendError, runtime::PodUserNamespace};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,6 +87,10 @@ pub trait ImageBackend: Send + Sync + 'static {
     /// Removes images that no container uses.
     async fn collect(&self, _request: ImageGcRequest) -> Result<ImageGcResult, BackendError> {
         Ok(ImageGcResult::default())
+    }
+    /// Returns the disk space that removing all unused images would free. This walks their files.
+    async fn unused_bytes(&self) -> Result<u64, BackendError> {
+        Ok(0)
     }
     /// All images with their names; `None` if they have not changed since the last call.
     async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {

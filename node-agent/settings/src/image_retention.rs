@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use copepod_base::disk::{DiskLevel, DiskPolicy, DiskReading};
+use copepod_base::disk::{self, DiskLevel, DiskPolicy, DiskReading};
 use copepod_interfaces::ImageGcRequest;
 
 /// The kubelet's two thresholds of image garbage collection, as percentages of the disk in use.
@@ -46,6 +46,9 @@ impl ImageRetention {
     /// The default of `imageMinimumGCAge`.
     const DEFAULT_MINIMUM_AGE: Duration = Duration::from_secs(120);
 
+    /// The default of `imageMaximumGCAge`.
+    const DEFAULT_MAXIMUM_AGE: Duration = Duration::from_secs(24 * 3600);
+
     /// Returns the retention for the moment before an old copy of a volume is deleted.
     ///
     /// A deleted application leaves its image and its volume at the same time, and only the image can be fetched again.
@@ -57,7 +60,20 @@ impl ImageRetention {
         ImageRetention { minimum_age: Duration::ZERO, ..self }
     }
 
-    /// Returns what to remove from a disk in this state.
+    /// Returns what to remove of the images that nothing needs: the old ones, and those that bring the disk close to an
+    /// alert. The caller adds the needed images.
+    pub fn routine_request(&self, disk: DiskReading) -> ImageGcRequest {
+        let margin = disk::default_floor(disk.capacity);
+        let start = self.disk.marks(disk.capacity).warn.saturating_add(margin);
+        let is_short = self.thresholds.is_none() && disk.capacity > 0 && disk.available < start;
+        let bytes = if is_short { (start - disk.available).saturating_add(margin) } else { 0 };
+
+        let keeps_all = self.is_disabled() && self.maximum_age == Self::DEFAULT_MAXIMUM_AGE;
+        let maximum_age = if keeps_all { Duration::ZERO } else { self.maximum_age };
+        ImageGcRequest { maximum_age, ..self.request_for(bytes) }
+    }
+
+    /// Returns what to remove from a disk that is short of space, even if a release needs it.
     pub fn request(&self, disk: DiskReading) -> ImageGcRequest {
         let is_at_floor = self.disk.level(disk) == DiskLevel::Floor || self.disk.inode_room(disk) == 0;
         let bytes = match self.thresholds {
@@ -71,8 +87,11 @@ impl ImageRetention {
 
     /// Returns what to remove for a new image that is `bytes` too large.
     pub fn request_room(&self, bytes: u64) -> ImageGcRequest {
-        let is_disabled = self.thresholds.is_some_and(|thresholds| thresholds.high >= 100);
-        ImageGcRequest { keeps_previous: true, ..self.request_for(if is_disabled { 0 } else { bytes }) }
+        ImageGcRequest { keeps_previous: true, ..self.request_for(if self.is_disabled() { 0 } else { bytes }) }
+    }
+
+    fn is_disabled(&self) -> bool {
+        self.thresholds.is_some_and(|thresholds| thresholds.high >= 100)
     }
 
     fn request_for(&self, bytes: u64) -> ImageGcRequest {
@@ -80,7 +99,7 @@ impl ImageRetention {
             bytes,
             keeps_previous: self.thresholds.is_none(),
             minimum_age: self.minimum_age,
-            maximum_age: self.maximum_age,
+            ..ImageGcRequest::default()
         }
     }
 }
@@ -99,6 +118,27 @@ mod tests {
         assert_eq!(bytes_to_free(None, 100), 0);
         assert_eq!(bytes_to_free(None, 90), 30);
         assert_eq!(bytes_to_free(None, 19), u64::MAX);
+    }
+
+    #[test]
+    fn unneeded_images_are_removed_after_a_day_and_before_the_alert() {
+        let day = Duration::from_secs(86_400);
+        for (high, available, bytes, maximum_age) in [
+            (None, 220, 0, day),
+            (None, 219, 21, day),
+            (None, 150, 90, day),
+            (Some(95), 150, 0, day),
+            (Some(100), 150, 0, Duration::ZERO),
+        ] {
+            let settings =
+                crate::resources::ResourceSettings { image_gc_high_threshold_percent: high, ..Default::default() };
+            let retention = settings.image_retention(DiskPolicy::default());
+            let disk = DiskReading { capacity: 1000, available, ..DiskReading::default() };
+
+            let request = retention.routine_request(disk);
+            assert_eq!((request.bytes, request.maximum_age), (bytes, maximum_age), "{high:?} {available}");
+            assert!(retention.request(disk).is_empty(), "that request does not know the needed images");
+        }
     }
 
     #[test]

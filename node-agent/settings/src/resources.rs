@@ -90,7 +90,7 @@ pub struct ResourceSettings {
     #[arg(long, env = "COPEPOD_EVICTION_MAX_POD_GRACE_PERIOD", value_name = "TIME", value_parser = duration)]
     pub eviction_max_pod_grace_period: Option<Duration>,
     /// Disk usage that triggers the removal of unused images. Set to 100 to keep them until an eviction threshold is
-    /// reached [default: 90, or 10 GiB free on disks over 100 GiB; 85 if the low threshold is set]
+    /// reached [default: 78, or 22 GiB free on disks over 100 GiB; 85 if the low threshold is set]
     #[arg(long, env = "COPEPOD_IMAGE_GC_HIGH_THRESHOLD_PERCENT", value_name = "PERCENT")]
     pub image_gc_high_threshold_percent: Option<u8>,
     /// Disk usage at which the removal of unused images stops [default: 80 if the high threshold is set]
@@ -100,8 +100,8 @@ pub struct ResourceSettings {
     /// otherwise have to delete an old copy of a volume
     #[arg(long, env = "COPEPOD_IMAGE_MINIMUM_GC_AGE", value_name = "TIME", default_value = "2m", value_parser = duration)]
     pub image_minimum_gc_age: Duration,
-    /// Remove images that have been unused for this long, regardless of disk usage. Use 0s for no age limit
-    #[arg(long, env = "COPEPOD_IMAGE_MAXIMUM_GC_AGE", value_name = "TIME", default_value = "0s", value_parser = duration)]
+    /// Remove images that have been unused for this long, unless a kept release needs them. Use 0s for no age limit
+    #[arg(long, env = "COPEPOD_IMAGE_MAXIMUM_GC_AGE", value_name = "TIME", default_value = "24h", value_parser = duration)]
     pub image_maximum_gc_age: Duration,
 }
 

@@ -5,7 +5,7 @@ use std::{
     fs, io,
     path::PathBuf,
     sync::{Arc, Mutex},
-    time::Instant,
+    time::{Instant, SystemTime},
 };
 
 use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
@@ -22,6 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{image_gc::UnusedImages, pull_failure};
 use crate::node_credentials::NodeRegistryLogins;
+
+/// The file of `UnusedImages`, beside the directory `fetched`.
+const UNUSED_FILE: &str = "unused-images.v1.json";
 
 pub struct CriImageBackend {
     cri: Arc<CriClient>,
@@ -163,7 +166,7 @@ impl ImageBackend for CriImageBackend {
         let mut images = self.images().await?;
         let own = self.own().map_err(|error| BackendError(format!("{}: {error}", self.fetched.display())))?;
         images.retain(|image| own.contains(&image.id));
-        let going = lock(&self.unused).choose(images, &request, Instant::now());
+        let going = lock(&self.unused).choose(images, &request, SystemTime::now());
         let mut collected = ImageGcResult::default();
         for image in going {
             match self.cri.remove_image(&image.id).await {
@@ -188,19 +191,27 @@ impl CriImageBackend {
             .map_err(|error| room(error.to_string()))?;
 
         Ok(CriImageBackend {
+            unused: Mutex::new(UnusedImages::load(&fetched.with_file_name(UNUSED_FILE))),
             resolver,
             cri,
             fetched,
             rights: ImageAccessPolicy::new(registries),
             node_logins,
-            unused: Mutex::default(),
         })
     }
 
     /// All images of the runtime. Also updates the record of unused images.
     async fn images(&self) -> Result<Vec<CriImage>, BackendError> {
         let images = self.cri.images().await.map_err(|error| BackendError(error.0))?;
-        lock(&self.unused).note(&images, Instant::now());
+
+        let mut unused = lock(&self.unused);
+        let before = unused.clone();
+        unused.note(&images, SystemTime::now());
+        if *unused != before
+            && let Err(error) = unused.save(&self.fetched.with_file_name(UNUSED_FILE))
+        {
+            tracing::debug!(%error, "failed to store the ages of unused images");
+        }
         Ok(images)
     }
 

@@ -147,6 +147,11 @@ impl ImageBackend for EmbeddedImageBackend {
         blocking(move || store.collect_unused(&request)).await
     }
 
+    async fn unused_bytes(&self) -> Result<u64, BackendError> {
+        let store = self.store.clone();
+        blocking(move || store.unused_bytes()).await
+    }
+
     async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {
         let changed = self.store.names_changed_at().map_err(failure)?;
         let last = || lock(&self.listed);

@@ -2,6 +2,7 @@
 //!
 //! Blobs come from other nodes, through the leader: no agent dials another.
 
+mod needed;
 mod pulled;
 
 use std::{

@@ -6,7 +6,7 @@
 //! agent whose directory was deleted as a whole therefore holds nothing back.
 //!
 //! The time of an image's last use is the modification time of its manifest's file, which every pull, mount and release
-//! sets.
+//! sets. So all agents of a store see the same age, and it survives their restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use copepod_base::{Durability, remove_if_exists};
+use copepod_interfaces::NeededImages;
 use copepod_oci::manifest::ManifestOrIndex;
 
 use super::spare_leases;
@@ -53,6 +54,16 @@ impl ImageInStore {
     /// The image was imported or built here, so no registry could serve it again.
     fn is_irreplaceable(&self) -> bool {
         self.names.iter().any(|name| !name.is_former && name.access.as_ref().is_none_or(ImageAccess::is_preloaded))
+    }
+
+    fn is_removable(&self) -> bool {
+        !self.is_mounted && !self.is_irreplaceable()
+    }
+
+    fn is_among(&self, needed: &NeededImages) -> bool {
+        let indexes = self.names.iter().filter_map(|name| name.index.as_ref());
+        indexes.chain([&self.manifest]).any(|digest| needed.contains(&digest.to_string()))
+            || self.names.iter().any(|name| needed.contains(&name.reference))
     }
 }
 
@@ -106,7 +117,8 @@ impl Store {
             images.into_iter().partition(|image| {
                 let unused_for = now.duration_since(image.last_used).unwrap_or_default();
                 let is_old = !request.maximum_age.is_zero() && unused_for >= request.maximum_age;
-                let may_go = !image.is_mounted && !image.is_irreplaceable() && unused_for >= request.minimum_age;
+                let may_go =
+                    image.is_removable() && unused_for >= request.minimum_age && !image.is_among(&request.needed);
                 let makes_room = freed < request.bytes && !previous.contains(&image.manifest);
                 let goes = may_go && (makes_room || is_old);
                 if goes {
@@ -121,6 +133,22 @@ impl Store {
                 !goes
             })
         })
+    }
+
+    /// Returns the disk space that `collect_unused` can free once no image is needed or too young.
+    pub fn unused_bytes(&self) -> Result<u64, ImageError> {
+        let lock = self.lock_exclusive()?;
+        let (images, mut staying) = self.held()?;
+        drop(lock);
+
+        let mut unused = BTreeSet::new();
+        for image in images {
+            if image.is_removable() { &mut unused } else { &mut staying }.extend(image.content);
+        }
+
+        // A blob with a second link is also among the pushed ones, where it stays.
+        let is_freed = |path: &&PathBuf| path.metadata().is_ok_and(|it| it.is_dir() || it.nlink() == 1);
+        Ok(unused.difference(&staying).filter(is_freed).map(|path| disk_bytes(path)).sum())
     }
 
     /// Removes what belongs to no image, and the images that `choose` selects. `choose` gets all images and the number
@@ -257,10 +285,19 @@ impl Store {
         }
         let mut mounted = BTreeSet::new();
         for path in self.entries("leases")? {
-            let Some(lease) = Lease::read(&path)?.filter(|lease| lease.container.exists()) else {
+            let Some(lease) = Lease::read(&path)? else {
                 remove_file(&path)?;
                 continue;
             };
+            if !lease.container.exists() {
+                // No release has noted the end of this use, which may have begun months ago.
+                if let Some(image) = lease.manifest.and_then(|manifest| images.get_mut(&manifest)) {
+                    self.note_use(&image.manifest);
+                    image.last_used = SystemTime::now();
+                }
+                remove_file(&path)?;
+                continue;
+            }
             let layers: BTreeSet<PathBuf> = lease.layers.iter().map(|diff_id| self.layer_dir(diff_id)).collect();
             match lease.manifest {
                 Some(manifest) => self.entry(&mut images, &manifest)?.is_mounted = true,

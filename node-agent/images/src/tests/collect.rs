@@ -5,8 +5,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use copepod_interfaces::NeededImages;
+
 use super::ImageFixture;
-use crate::{ImageAccessPolicy, ImageGcRequest, StoredImage};
+use crate::{Digest, ImageAccessPolicy, ImageGcRequest, StoredImage, store::garbage_collection::Lease};
 
 #[test]
 #[ignore = "needs root"]
@@ -100,7 +102,7 @@ fn names(world: &ImageFixture) -> String {
 }
 
 fn to_free(bytes: u64) -> ImageGcRequest {
-    ImageGcRequest { bytes, keeps_previous: true, minimum_age: Duration::from_secs(120), maximum_age: Duration::ZERO }
+    ImageGcRequest { bytes, keeps_previous: true, minimum_age: Duration::from_secs(120), ..ImageGcRequest::default() }
 }
 
 #[test]
@@ -146,6 +148,45 @@ fn what_was_not_used_for_too_long_goes_from_an_empty_disk_too() {
     let world = ImageFixture::new();
     fetched(&world, "old:1", 30);
     fetched(&world, "newer:1", 2);
-    world.store.collect_unused(&ImageGcRequest { maximum_age: Duration::from_secs(24 * 3600), ..to_free(0) }).unwrap();
+    world.store.collect_unused(&older_than_a_day()).unwrap();
     assert_eq!(names(&world), "newer:1");
+}
+
+fn older_than_a_day() -> ImageGcRequest {
+    ImageGcRequest { maximum_age: Duration::from_secs(24 * 3600), ..to_free(0) }
+}
+
+#[test]
+fn a_needed_image_stays_however_old_it_is_and_counts_as_unused() {
+    let world = ImageFixture::new();
+    let manifest = fetched(&world, "released:1", 30).manifest.to_string();
+    let index = Digest::of(b"index");
+    let of_index = StoredImage { index: Some(index.clone()), ..fetched(&world, "multi:1", 30) };
+    let rights = ImageAccessPolicy::default();
+    world.store.record_pulled(&"multi:1".parse().unwrap(), &of_index, None, &rights).unwrap();
+    File::open(world.store.blob_path(&of_index.manifest)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    fetched(&world, "pod:1", 30);
+    fetched(&world, "pod:2", 30);
+
+    let needed = NeededImages::new([&*manifest, &index.to_string(), "pod:1"]);
+    world.store.collect_unused(&ImageGcRequest { needed, bytes: u64::MAX, ..older_than_a_day() }).unwrap();
+    assert_eq!(names(&world), "multi:1 pod:1 released:1");
+
+    world.image("imported:1", &["file shared 1"]);
+    let unused = world.store.unused_bytes().unwrap();
+    assert!(unused > 0);
+    assert_eq!(world.store.collect_unused(&to_free(u64::MAX)).unwrap().bytes, unused);
+}
+
+#[test]
+fn an_image_whose_container_has_vanished_was_used_until_now() {
+    let world = ImageFixture::new();
+    let manifest = Some(fetched(&world, "app:1", 900).manifest);
+    let lease = Lease { container: world.path("containers/gone"), layers: Vec::new(), manifest, boot: String::new() };
+    lease.write(&world.store).unwrap();
+
+    for _ in 0..2 {
+        world.store.collect_unused(&older_than_a_day()).unwrap();
+        assert_eq!(names(&world), "app:1");
+    }
 }

@@ -2,7 +2,14 @@
 
 mod scanner;
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use copepod_api::{MetricsPage, volume_copies::CopyRole};
 use copepod_base::disk::{DiskPolicy, DiskReading};
@@ -25,6 +32,8 @@ pub struct NodeDisks {
 pub struct ImageStoreDisk {
     pub path: PathBuf,
     pub policy: DiskPolicy,
+    /// The bytes that would have been available without the unused images, when the agent last checked.
+    pub attainable: Arc<AtomicU64>,
 }
 
 impl NodeDisks {
@@ -88,8 +97,16 @@ impl NodeDisks {
             // Some file systems have no ID.
             match found.iter_mut().find(|it| it.id == id && (id != 0 || it.reading.capacity == reading.capacity)) {
                 Some(known) => known.roots.push(root),
-                None => found.push(FileSystem { path, roots: vec![root], id, reading, reserved, policy }),
+                None => {
+                    found.push(FileSystem { path, roots: vec![root], id, reading, reserved, policy, attainable: 0 })
+                }
             }
+        }
+
+        if let Some(images) = &self.layout.images
+            && let Some(file_system) = found.iter_mut().find(|it| it.roots.contains(&images.path))
+        {
+            file_system.attainable = images.attainable.load(Ordering::Relaxed);
         }
 
         self.scanner.observe(found.iter().map(|it| it.reading));
@@ -106,6 +123,21 @@ struct FileSystem {
     /// The free bytes that only root may use.
     reserved: u64,
     policy: DiskPolicy,
+    /// `ImageStoreDisk::attainable`, or zero on a file system without images.
+    attainable: u64,
+}
+
+impl FileSystem {
+    /// Returns the mark of the alert. Unused images lower it, because the node deletes them when it needs their space.
+    fn warn_bytes(&self) -> u64 {
+        let marks = self.policy.marks(self.reading.capacity);
+        if self.reading.available >= marks.warn {
+            return marks.warn;
+        }
+
+        let removable = self.attainable.saturating_sub(self.reading.available);
+        marks.warn.saturating_sub(removable).max(marks.refuse)
+    }
 }
 
 fn write_file_systems(file_systems: &[FileSystem], page: &mut MetricsPage) {
@@ -119,7 +151,7 @@ fn write_file_systems(file_systems: &[FileSystem], page: &mut MetricsPage) {
     write("size_bytes", "Size of the file system of a directory of the agent.", |it| it.reading.capacity);
     write("avail_bytes", "Available bytes in that file system.", |it| it.reading.available);
     write("reserved_bytes", "Free bytes that only root may use.", |it| it.reserved);
-    write("warn_bytes", "Available bytes below which an alert fires.", |it| it.policy.marks(it.reading.capacity).warn);
+    write("warn_bytes", "Available bytes below which an alert fires.", FileSystem::warn_bytes);
     write("refuse_bytes", "Available bytes below which pushes and copies are refused.", |it| {
         it.policy.marks(it.reading.capacity).refuse
     });
@@ -200,5 +232,23 @@ impl DiskLayout {
         target.owner.namespace = view.pod.namespace.clone();
         target.owner.name = view.pod.name.clone();
         target
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_that_unused_images_take_causes_no_warning() {
+        for (available, attainable, is_below) in
+            [(150, 0, true), (150, 150, true), (150, 199, true), (150, 200, false), (39, 500, true), (200, 0, false)]
+        {
+            let reading = DiskReading { capacity: 1000, available, ..DiskReading::default() };
+            let policy = DiskPolicy::default();
+            let disk =
+                FileSystem { path: String::new(), roots: Vec::new(), id: 0, reading, reserved: 0, policy, attainable };
+            assert_eq!(available < disk.warn_bytes(), is_below, "{available} {attainable}");
+        }
     }
 }
