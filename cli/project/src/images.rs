@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     CollectMap,
     compose::pod_template,
+    hazards::{HazardId, HazardKind},
     images::{change_images, template_mut},
     json::{at, copy_field, each, find_mut, list_at, set_field, text_at},
     pod::CONTAINER_LISTS,
@@ -189,10 +190,14 @@ impl ImageDigests {
             return Ok(());
         }
 
+        // The live release usually runs the push, and replacing it is the purpose of the deletion.
+        let hazard = |name: &String| HazardId::new(HazardKind::DeletesImage, format_args!("{namespace}/{name}"));
+        let flags = Vec::from_iter(objects.iter().map(|name| format!("--accept {}", hazard(name))));
         Err(ProjectError::new(problems.join("\nand ")).hint(format!(
-            "nothing was changed; to use the registry, run `copepod delete pushedimage {} -n {namespace}` and apply \
+            "nothing was changed; to use the registry, run `copepod delete pushedimage {} -n {namespace} {}` and apply \
              again; to keep the push, give the image a name of your own, or the pull policy Never",
-            objects.join(" ")
+            objects.join(" "),
+            flags.join(" ")
         )))
     }
 

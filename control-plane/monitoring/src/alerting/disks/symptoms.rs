@@ -127,7 +127,9 @@ fn advice(consumer: &DiskConsumer, path: &str) -> Option<String> {
         DiskConsumerKind::Standby => format!("set the annotation copepod.io/standby of PVC {name} to off"),
         DiskConsumerKind::OldCopy => format!("permanently delete the old copy with `copepod volume delete {copy_id}`"),
         DiskConsumerKind::Snapshots => "delete VolumeSnapshots that are no longer needed".to_owned(),
-        DiskConsumerKind::Images => "run `copepod image prune` on the node, and delete unused PushedImages".to_owned(),
+        DiskConsumerKind::Images => {
+            "delete the pushed images that you no longer need, which `copepod get pushedimages -A` lists".to_owned()
+        }
         DiskConsumerKind::Logs => "make the pods log less".to_owned(),
         DiskConsumerKind::Containers if name.is_empty() => "replace pods to discard their own files".to_owned(),
         DiskConsumerKind::Containers => {
