@@ -195,7 +195,8 @@ fn explained(status: &Status) -> CliError {
         404 if status.reason() == "NotFound" && status.details().is_none() => {
             interrupted(status.message()).caused_by(FailureCause::UploadLost)
         }
-        413 => refused(status).hint("`copepod delete pushedimage NAME` frees an image's disk space within 70 minutes"),
+        413 => refused(status)
+            .hint("`copepod delete pushedimage NAME` frees an image's space in a few hours, unless a release has it"),
         _ => refused(status),
     }
 }
