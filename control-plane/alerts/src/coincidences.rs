@@ -1,10 +1,8 @@
 //! What else happened when an application began to fail: a release, or the failure of another Service beside it.
 //!
-//! A diagnosis follows only the dependencies that objects declare. It finds nothing if a release starts well but
+//! The walk follows only the dependencies that objects declare. It finds nothing if a release starts well but
 //! answers with errors, or if the database is in no `depends_on`. The cluster cannot know that a coincidence is the
 //! cause, so the text gives only the facts, and the advice is conditional.
-
-use std::collections::BTreeSet;
 
 use copepod_api::{
     Key, Object, Timestamp,
@@ -15,62 +13,46 @@ use copepod_api::{
     rollouts::REVISION,
     time::{SignedDuration, format_duration},
 };
-use copepod_problems::{AlertRule, Cause, Finding, FindingSubject};
+use copepod_diagnosis::{DependencyWalker, WalkPart};
+use copepod_problems::{AlertRule, FindingSubject};
 use copepod_store::View;
 
 use crate::{
-    rules::{Symptom, release_histories, top_owner},
-    sites::BackendReader,
+    rules::{release_histories, top_owner},
+    sites::is_site_alert,
 };
 
 /// How long before a problem an event counts. A site with few visitors needs several minutes to show that it fails.
 const WINDOW: SignedDuration = SignedDuration::from_mins(15);
 
-const OF_SITES: [AlertRule; 3] = [AlertRule::SITE_DOWN, AlertRule::SITE_FAILING, AlertRule::GATEWAY_ERRORS];
 const OF_WORKLOADS: [AlertRule; 3] = [AlertRule::CRASH_LOOP, AlertRule::OOM_KILLED, AlertRule::POD_NOT_READY];
 
-/// These causes are outside the application, or have advice about its rollout.
-const SUFFICIENT_CAUSES: [Cause; 7] = [
-    Cause::NodeNotReady,
-    Cause::NodeUnhealthy,
-    Cause::PortConflict,
-    Cause::NotServed,
-    Cause::Suspended,
-    Cause::RolledBack,
-    Cause::RolloutStuck,
-];
-
-/// Returns a fact and its advice for each coincidence with a symptom that was detected at `since`. `findings` are those
-/// of its diagnosis.
-pub(crate) fn all(
-    view: &View,
-    symptom: &Symptom,
-    findings: &[Finding],
-    since: Timestamp,
-    now: Timestamp,
-) -> Vec<(String, String)> {
-    let Some(object) = view.object(&symptom.object.key()) else { return Vec::new() };
-    if findings.iter().any(|finding| finding.past.is_none() && SUFFICIENT_CAUSES.contains(&finding.cause)) {
-        return Vec::new();
-    }
-    if OF_WORKLOADS.contains(&symptom.rule) {
+/// Returns a fact and its advice for each coincidence with an alert whose symptom was detected at `since`.
+pub(crate) fn all(view: &View, alert: &str, key: &Key, since: Timestamp, now: Timestamp) -> Vec<(String, String)> {
+    let Some(object) = view.object(key) else { return Vec::new() };
+    if OF_WORKLOADS.iter().any(|rule| rule.name == alert) {
         return Vec::from_iter(recent_change(view, std::slice::from_ref(&object.key), since));
     }
-
-    let mut reader = BackendReader::new(view, now);
-    let site = if OF_SITES.contains(&symptom.rule) { reader.site(object) } else { None };
-    let mut services: Vec<Key> = site.into_iter().flat_map(|site| site.backends.into_keys()).collect();
-    // A site without a Service needs no further explanation.
-    services.retain(|service| view.object(service).is_some());
-    if services.is_empty() {
+    if !is_site_alert(alert) {
         return Vec::new();
     }
 
-    let mut parts: Vec<Key> = services.iter().filter_map(|it| reader.workload_of(it)).map(|it| it.key()).collect();
-    parts.push(object.key.clone());
+    // A site without a Service needs no further explanation.
+    let parts = DependencyWalker::new(view, now).walk(object);
+    if parts.iter().all(|part| part.object.key.resource != SERVICES) {
+        return Vec::new();
+    }
 
-    let neighbour = failing_neighbour(view, object.key.namespace(), &services, findings, since);
-    neighbour.into_iter().chain(recent_change(view, &parts, since)).collect()
+    let namespace = object.key.namespace();
+    let keys: Vec<Key> =
+        parts.iter().map(|part| part.object.key.clone()).filter(|key| key.namespace() == namespace).collect();
+    let neighbour = failing_neighbour(view, namespace, &parts, since);
+    neighbour.into_iter().chain(recent_change(view, &keys, since)).collect()
+}
+
+/// Returns whether an event happened at about the time at which a symptom was detected.
+pub(crate) fn is_near(event: Timestamp, since: Timestamp) -> bool {
+    since.duration_since(event).abs() < WINDOW
 }
 
 /// Finds a release or a rollout of one of these objects, which are of one namespace.
@@ -117,22 +99,19 @@ fn shortly_before(event: Timestamp, since: Timestamp) -> Option<String> {
     is_near.then(|| format!("{} before this was detected", format_duration(distance)))
 }
 
-/// Finds another Service of the namespace that has lost its last ready pod, or has a pod that has restarted.
+/// Finds a Service beside the walk that has lost its last ready pod, or has a pod that has restarted.
 fn failing_neighbour(
     view: &View,
     namespace: &str,
-    backends: &[Key],
-    findings: &[Finding],
+    parts: &[WalkPart<'_>],
     since: Timestamp,
 ) -> Option<(String, String)> {
-    let mut known: BTreeSet<Key> = findings.iter().map(|finding| finding.object.key()).collect();
-    known.extend(backends.iter().flat_map(|service| pods_of(view, service)).map(|pod| pod.key.clone()));
-    let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| since.duration_since(at).abs() < WINDOW);
+    let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| is_near(at, since));
 
     let mut restarted = None;
     for service in view.objects(&SERVICES, Some(namespace)) {
         let pods = pods_of(view, &service.key);
-        if pods.iter().any(|pod| known.contains(&pod.key)) {
+        if pods.iter().any(|pod| parts.iter().any(|part| part.includes(&pod.key))) {
             continue;
         }
 
@@ -174,7 +153,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        AlertLedger,
+        AlertLedger, Symptom,
         tests::{at, gateway_class, node, object, owned_by},
     };
 

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     CollectMap, Key, Revision, Timestamp,
-    k8s_openapi::api::core::v1::{ConfigMap, Pod},
-    pod,
+    k8s_openapi::api::core::v1::ConfigMap,
     resource::{BACKUP_SCHEDULES, PODS},
     time,
 };
 use copepod_controllers::storage::claim_users;
-use copepod_diagnosis::{Cause, Finding, FindingSubject, diagnose, is_backed_up_only_locally};
+use copepod_diagnosis::{Cause, Finding, FindingSubject, MeasuredFacts, is_backed_up_only_locally};
 use copepod_problems::{
     ALERTS_NAMESPACE, Alert, AlertRule, AlertSeverity, AlertSilence, LEDGER_CONFIG_MAP, LEDGER_KEY, refused_nodes_key,
 };
@@ -18,9 +17,10 @@ use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    coincidences,
+    explanations::Explainer,
     rules::Symptom,
     settings::namespace_of,
+    sites::is_site_alert,
     successors::{Successor, SuccessorSearch},
 };
 
@@ -427,7 +427,7 @@ pub(crate) fn current_text(
 
 /// Returns whether the cause of a symptom comes from a diagnosis. Other symptoms state it in their own text.
 pub(crate) fn needs_diagnosis(symptom: &Symptom) -> bool {
-    symptom.text.is_none() || [AlertRule::SITE_DOWN.name, AlertRule::SITE_FAILING.name].contains(&symptom.rule.name)
+    symptom.text.is_none() || is_site_alert(symptom.rule.name)
 }
 
 pub(crate) fn unknown_cause(symptom: &Symptom) -> (String, String) {
@@ -473,51 +473,9 @@ fn explain(
     }
 
     let is_readable = |key: &Key| may_quote(key, symptom) || key.resource == BACKUP_SCHEDULES && may_read(key);
-    let mut findings = diagnose(view, &symptom.source, &is_readable, now);
-    // Only an OOM kill is an alert when it is over.
-    let is_oom = symptom.rule == AlertRule::OOM_KILLED;
-    let is_cause = |cause: Cause| ![Cause::Hidden, Cause::Remark].contains(&cause);
-    findings.retain(|it| if is_oom { it.cause == Cause::OutOfMemory } else { is_cause(it.cause) });
-    let is_note = |it: &Finding| it.cause == Cause::Waiting && it.cures.is_empty();
-    findings.sort_by_key(|it| (it.past.is_some(), is_note(it), it.cause == Cause::RolloutStuck));
-    let sentence = |finding: &Finding| {
-        // Probes and the runtime may quote Secrets.
-        let message = match finding.cause {
-            Cause::ReadinessProbeFailed => "running but not ready".to_owned(),
-            Cause::LivenessProbeFailed => "killed after a failed probe".to_owned(),
-            Cause::StartFailed => "failed to start".to_owned(),
-            // The scheduler's summary has the causes.
-            Cause::Unschedulable => match scheduler_summary(view, finding) {
-                Some(summary) => format!("not scheduled: {summary}"),
-                None => finding.message.clone(),
-            },
-            _ => finding.message.clone(),
-        };
-        let message = message.trim_end_matches('.').to_owned();
-        let object = Some(&finding.object).filter(|object| **object != symptom.object).map(|it| format!("{it}: "));
-        let container = finding.container.as_ref().map(|name| format!("container {name}: "));
-        [object, container, Some(message)].into_iter().flatten().collect::<String>()
-    };
-    // The text of a site says already that it has no ready pod.
-    findings.retain(|it| symptom.rule != AlertRule::SITE_DOWN || !is_note(it));
-    let shown = &findings[..findings.len().min(2)];
-    let mut messages: Vec<String> = shown.iter().map(sentence).collect();
-    let cures: Vec<&str> = shown.iter().flat_map(|it| &it.cures).map(String::as_str).collect();
-    let otherwise = symptom.text.as_ref().map_or_else(|| ask_why(symptom), |(_, cure)| cure.clone());
-    let mut cure = if cures.is_empty() { otherwise } else { cures.join("; ") };
-    for (fact, advice) in coincidences::all(view, symptom, shown, since, now) {
-        messages.push(fact);
-        cure = format!("{cure}; {advice}");
-    }
-    (!messages.is_empty()).then(|| (messages.join("; "), cure))
-}
-
-/// The message of the pod's condition, if the finding quotes it.
-fn scheduler_summary(view: &View, finding: &Finding) -> Option<String> {
-    let pod = view.object(&finding.object.key())?.decoded::<Pod>().ok()?;
-    let condition =
-        pod::status::condition(&pod, "PodScheduled").filter(|it| it.reason.as_deref() == Some("Unschedulable"))?;
-    condition.message.clone().filter(|summary| finding.details.contains(summary))
+    let measured = MeasuredFacts { alerts: AlertLedger::load(view, now).alerts, ..MeasuredFacts::default() };
+    let fallback = symptom.text.as_ref().map_or_else(|| ask_why(symptom), |(_, cure)| cure.clone());
+    Explainer { view, symptom, measured: &measured, since, now }.text(&is_readable, fallback)
 }
 
 /// Everybody who may read an object sees its alerts, so they quote nothing from outside its namespace.

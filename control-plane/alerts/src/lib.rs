@@ -9,7 +9,8 @@
 //! What a drain or reboot has announced (`planned_work`) starts no alert. An alert does not end while its problem
 //! continues with another symptom (`successors`).
 //!
-//! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`).
+//! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`), or as
+//! part of the diagnosis of an object (`why`).
 //!
 //! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
 //! anything else. `monitoring/src/alerting.rs` has the clock and the network.
@@ -17,6 +18,7 @@
 mod clocks;
 mod coincidences;
 mod disk_trend;
+mod explanations;
 mod ledger;
 mod open_alerts;
 mod planned_work;
@@ -29,6 +31,7 @@ mod status;
 mod successors;
 #[cfg(test)]
 mod tests;
+mod why;
 
 pub use clocks::clock_symptoms;
 pub use copepod_problems::{
@@ -44,5 +47,6 @@ pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe
 pub use receiver_networks::{ReceiverNetworks, as_routed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
 pub use settings::{namespace_of, receivers, silences};
-pub use sites::SiteWatch;
+pub use sites::{SiteWatch, is_site_alert};
 pub use status::StatusQuestion;
+pub use why::WhyQuestion;

@@ -73,12 +73,17 @@ impl SiteWatch {
             } else {
                 found.extend(record.not_served(view, route, &site).or(record.without_pods(view, route, &site, now)));
                 record.count(&site, traffic.get(&route.key), now.as_second());
-                found.extend(record.failing(route, &site, &mut reader));
+                found.extend(record.failing(route, &site));
             }
             self.sites.insert(route.key.clone(), record);
         }
         found
     }
+}
+
+/// Returns whether an alert says that visitors of a site get errors.
+pub fn is_site_alert(name: &str) -> bool {
+    [AlertRule::SITE_DOWN.name, AlertRule::SITE_FAILING.name].contains(&name)
 }
 
 impl SiteRecord {
@@ -130,18 +135,17 @@ impl SiteRecord {
         }
     }
 
-    fn failing(&mut self, route: &Object, site: &Site, reader: &mut BackendReader<'_>) -> Option<Symptom> {
+    fn failing(&mut self, route: &Object, site: &Site) -> Option<Symptom> {
         if self.verdict.is_none() && self.gap.as_ref().is_some_and(|gap| !gap.is_repeated) {
             return None;
         }
         let verdict = self.requests.verdict(self.verdict);
         self.verdict = verdict.as_ref().map(|(rule, _)| *rule);
         let (rule, failures) = verdict?;
-        let cure = match site.backends.keys().find_map(|service| reader.workload_of(service)) {
-            Some(workload) => format!("read its log with `copepod logs {workload} -n {}`", workload.namespace),
-            None => "read the logs of its backend".to_owned(),
-        };
-        Some(Symptom::new(rule, FindingSubject::of(route), format!("{}: {failures}", site.name), &cure))
+
+        let object = FindingSubject::of(route);
+        let cure = format!("run `copepod why {object} -n {}` to check its pods and see their logs", object.namespace);
+        Some(Symptom::new(rule, object, format!("{}: {failures}", site.name), &cure))
     }
 }
 

@@ -45,7 +45,7 @@ impl<'a> StatusQuestion<'a> {
         alerts.extend(grants::unconfined(self));
         alerts.extend(open_ports::all(self));
 
-        let problems = causes::problems(self, alerts, &workloads, &entrances);
+        let problems = causes::problems(self, alerts, &workloads);
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());
         if !may_list_pods && !self.may_list_any_pods() {
             unchecked.push("applications were not checked, because you may not list their pods".to_owned());

@@ -1,25 +1,27 @@
 //! Finds out why an object does not work, and what to do about it. `copepod why`, the console and alerts show the same
 //! findings.
 //!
-//! A diagnosis follows an object to those that it depends on: an Ingress to its Services, a Service or a workload to its
-//! pods, a pod to its PVCs. It enters only objects that the reader may read, so it needs no permission of its own.
+//! A diagnosis explains an object, and then the parts that it needs (`walk`, `causes`). It quotes only objects that the
+//! reader may read, so it needs no permission of its own.
 //!
 //! To explain something new, prefer its source: a condition on the object (`conditions`), or `Plan::because` and
 //! `Plan::advise` in its controller. What no controller looks at gets a `Cause`, and a few lines in the file of its kind.
 
 mod autoscalers;
 mod backup_protection;
+mod causes;
 mod commands;
 mod conditions;
 mod containers;
 mod cron_jobs;
 mod deleted_claims;
-mod dependencies;
+mod endpoints;
 mod evictions;
 mod hidden_hosts;
 mod inquiry;
 mod isolation;
 mod lost_volumes;
+mod node_troubles;
 mod pods;
 mod port_conflicts;
 mod private_ports;
@@ -35,6 +37,7 @@ mod terms;
 #[cfg(test)]
 mod tests;
 mod volume_operations;
+mod walk;
 mod workloads;
 
 use copepod_api::{
@@ -48,18 +51,22 @@ use copepod_store::View;
 use serde_json::json;
 
 pub use backup_protection::is_backed_up_only_locally;
+pub use causes::{FindingRole, MeasuredFacts, TracedFinding};
 pub use commands::patch_command;
 pub use conditions::{AGENT_REFUSED, DISK_FAILING, NAME_SERVERS_DOWN, PODS_UNREACHABLE, is_unhealthy, keeps_pods_away};
 pub use copepod_problems::{Cause, ContainerLogChoice, Finding, FindingSubject};
 pub use cron_jobs::cron_job_lateness;
 pub use deleted_claims::deleted_claim_cure;
+pub use endpoints::{PodPort, PortChecks, ports_to_check};
 pub use evictions::{RecentEviction, eviction_fix, recent_evictions};
 use inquiry::Inquiry;
 pub use inquiry::{INTERNAL_ERROR, REPORT_BUG};
 pub use lost_volumes::node_without_volume;
+pub use node_troubles::NodeTrouble;
 pub use scalable_workloads::ScalableWorkload;
 pub use standbys::standby_problem;
 pub use terms::{in_own_terms, is_of_compose};
+pub use walk::{DependencyWalker, PartState, RESTARTED_RUN_MIN, WalkPart};
 
 /// How many objects that hold up the deletion of a namespace are named.
 const HOLDERS_MAX: usize = 10;
@@ -70,6 +77,17 @@ const EVENTS_MAX: usize = 3;
 /// What is wrong with an object, the most specific cause first. `may_read` says whether the reader may get an object,
 /// or list a collection if the key has no name.
 pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Timestamp) -> Vec<Finding> {
+    trace(view, key, may_read, &MeasuredFacts::default(), now).into_iter().map(|traced| traced.finding).collect()
+}
+
+/// Like `diagnose`, but it also uses what was measured, and says what each finding means for the object.
+pub fn trace(
+    view: &View,
+    key: &Key,
+    may_read: &dyn Fn(&Key) -> bool,
+    measured: &MeasuredFacts,
+    now: Timestamp,
+) -> Vec<TracedFinding> {
     let mut inquiry = Inquiry::new(view, may_read, now);
     let Some(object) = inquiry.read(key) else { return Vec::new() };
     match (&*key.resource.group, &*key.resource.plural) {
@@ -80,7 +98,6 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
             backup_protection::explain(&mut inquiry, object);
         }
         ("networking.k8s.io", "ingresses") | ("gateway.networking.k8s.io", "httproutes" | "grpcroutes") => {
-            port_conflicts::explain(&mut inquiry, object);
             services::explain_route(&mut inquiry, object);
         }
         ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
@@ -114,10 +131,15 @@ pub fn diagnose(view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, now: Ti
     if ["services", "deployments", "daemonsets", "pods"].contains(&&*key.resource.plural) {
         private_ports::explain(&mut inquiry, object);
     }
+
+    // A release has explained its workloads already.
+    let is_release = key.resource == copepod_api::releases::RELEASES;
+    let roles = if is_release { Vec::new() } else { causes::explain(&mut inquiry, object, measured) };
+
     isolation::explain_server(&mut inquiry, object);
     explain_deletion(&mut inquiry, object);
     inquiry.explain_panic(object);
-    inquiry.findings
+    causes::ranked(object, inquiry.findings, roles)
 }
 
 fn explain_other(inquiry: &mut Inquiry<'_>, object: &Object) {

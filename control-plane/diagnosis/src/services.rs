@@ -1,63 +1,43 @@
-//! Why requests do not arrive: Ingresses and routes, selectors, target ports and NetworkPolicies.
+//! Why requests do not arrive at pods: Ingresses and routes, selectors, target ports and NetworkPolicies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    Key, LabelSelector, Object,
-    json::{find_text, list_at},
+    LabelSelector, Object,
     k8s_openapi::{
         api::{
-            core::v1::{ContainerPort, Node, Pod, Service, ServicePort},
-            networking::v1::{Ingress, NetworkPolicy, NetworkPolicyPort, NetworkPolicySpec},
+            core::v1::{ContainerPort, Pod, Service, ServicePort},
+            networking::v1::{NetworkPolicy, NetworkPolicyPort, NetworkPolicySpec},
         },
         apimachinery::pkg::util::intstr::IntOrString,
     },
     port_claims::{PORT_CONFLICT, PORTS_REQUESTED, protocol},
-    resource::{INGRESSES, NETWORK_POLICIES, NODES, PODS, SERVICES},
+    resource::{NETWORK_POLICIES, PODS, SERVICES},
 };
 use copepod_controllers::{services::endpointslice, workloads::finished_tasks};
 use copepod_problems::{Cause, Finding, FindingSubject};
 use copepod_store::View;
 
 use crate::{
-    conditions::PODS_UNREACHABLE, dependencies, hidden_hosts, inquiry::Inquiry, pods, port_conflicts,
-    scalable_workloads::ScalableWorkload, terms::in_own_terms,
+    endpoints::{declared, means, target_of},
+    hidden_hosts,
+    inquiry::Inquiry,
+    port_conflicts,
+    scalable_workloads::ScalableWorkload,
+    terms::in_own_terms,
 };
 
-/// How many backends of one route, and how many pods of one Service, are examined.
+/// How many pods of one Service are examined.
 const EXAMINED_MAX: usize = 20;
 
-/// An Ingress, an HTTPRoute or a GRPCRoute, and its backends in the same namespace.
-pub fn explain_route<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
-    let namespace = object.key.namespace();
+/// An Ingress, an HTTPRoute or a GRPCRoute.
+pub fn explain_route(inquiry: &mut Inquiry<'_>, object: &Object) {
+    port_conflicts::explain(inquiry, object);
+
     // The reasons say whether Services exist.
-    if !inquiry.needs(&SERVICES, object, namespace) {
-        return;
+    if inquiry.needs(&SERVICES, object, object.key.namespace()) {
+        inquiry.ask_controllers(object, &[]);
     }
-    inquiry.ask_controllers(object, &[]);
-    let names = match object.key.resource == INGRESSES {
-        true => inquiry.decode(object).into_iter().flat_map(backends_of_ingress).collect(),
-        false => backends_of_route(object),
-    };
-    for name in names.into_iter().take(EXAMINED_MAX) {
-        if let Some(service) = inquiry.read(&Key::new(SERVICES, namespace, name)) {
-            explain(inquiry, service);
-        }
-    }
-}
-
-fn backends_of_ingress(ingress: Ingress) -> impl Iterator<Item = String> {
-    let spec = ingress.spec.unwrap_or_default();
-    let paths = spec.rules.into_iter().flatten().filter_map(|rule| rule.http).flat_map(|http| http.paths);
-    paths.map(|path| path.backend).chain(spec.default_backend).filter_map(|backend| Some(backend.service?.name))
-}
-
-/// Those in its own namespace. The kinds of the Gateway API are custom resources.
-fn backends_of_route(object: &Object) -> BTreeSet<String> {
-    let route = object.to_value();
-    let backends = list_at(&route, "spec.rules").iter().flat_map(|rule| list_at(rule, "backendRefs"));
-    let local = backends.filter(|it| find_text(it, "namespace").is_none_or(|other| other == object.key.namespace()));
-    local.filter_map(|backend| find_text(backend, "name")).map(str::to_owned).collect()
 }
 
 /// The Services of pods with these labels that wait for a port or an address.
@@ -89,8 +69,8 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         if selects_finished_task(inquiry.view, namespace, &labels) {
             return;
         }
-        let finding = stopped(inquiry, object, &labels).unwrap_or_else(|| nothing_selected(object, &labels, &others));
-        inquiry.findings.push(finding);
+        let finding = without_pods(inquiry, object, &labels);
+        inquiry.findings.push(finding.unwrap_or_else(|| nothing_selected(object, &labels, &others)));
         return inquiry.ask_controllers(object, &[endpointslice::CONTROLLER.name]);
     }
     let examined = selected.iter().take(EXAMINED_MAX);
@@ -102,28 +82,7 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) {
         inquiry.findings.extend(finding);
     }
     inquiry.findings.extend(hidden_hosts::explain(inquiry.view, object, &pods));
-    inquiry.findings.extend(cut_off(inquiry.view, object, &selected));
-    let ready = selected.iter().copied().find(|pod| pod.facts().is_ready);
-    pods::explain_all(inquiry, selected);
-    if let Some(pod) = ready {
-        dependencies::explain(inquiry, pod);
-    }
     inquiry.ask_controllers(object, &[]);
-}
-
-/// The finding for a Service with pods on a node whose pod traffic to others fails. It names no other node, so it is for
-/// whoever may read the pods.
-fn cut_off(view: &View, service: &Object, pods: &[&Object]) -> Option<Finding> {
-    let is_cut_off = |name: &&str| {
-        let node = view.object(&Key::new(NODES, "", *name)).and_then(|node| node.decoded::<Node>().ok());
-        let mut conditions = node.and_then(|node| node.status?.conditions).into_iter().flatten();
-        conditions.any(|it| it.reason.as_deref().is_some_and(|reason| PODS_UNREACHABLE.contains(&reason)))
-    };
-    let nodes: BTreeSet<&str> = pods.iter().filter_map(|pod| pod.node.as_deref()).collect();
-    let node = nodes.into_iter().take(EXAMINED_MAX).find(is_cut_off)?;
-    let message = format!("it has pods on node {node}, and pod traffic between that node and some others fails");
-    let cure = format!("an administrator finds the cause with `copepod why node/{node}`");
-    Some(Finding::new(Cause::NodeUnhealthy, service, message).cure(cure))
 }
 
 /// Returns whether a Service is only the host name of a Compose task that has finished, and so needs no pod.
@@ -132,13 +91,17 @@ fn selects_finished_task(view: &View, namespace: &str, selector: &BTreeMap<Strin
     workloads.iter().any(|it| it.is_selected_by(selector) && finished_tasks::count(view, it.object) > 0)
 }
 
-/// The finding for a Service whose workloads are all scaled to zero.
-fn stopped(inquiry: &Inquiry<'_>, service: &Object, selector: &BTreeMap<String, String>) -> Option<Finding> {
+/// The finding for a Service whose selector is right, but whose workloads have no pods.
+fn without_pods(inquiry: &Inquiry<'_>, service: &Object, selector: &BTreeMap<String, String>) -> Option<Finding> {
     let namespace = service.key.namespace();
     let mut workloads = ScalableWorkload::all_in(inquiry.view, namespace);
     workloads.retain(|workload| workload.is_selected_by(selector));
-    let first = workloads.first().filter(|first| (inquiry.may_read)(&first.object.key))?;
+    let first = workloads.iter().min_by_key(|it| it.is_stopped).filter(|it| (inquiry.may_read)(&it.object.key))?;
     let workload = FindingSubject::of(first.object);
+    if !first.is_stopped {
+        return Some(Finding::new(Cause::Waiting, service, format!("it has no pods, because {workload} has none")));
+    }
+
     let (state, command) = if first.object.meta.annotations.contains_key(copepod_api::stops::STOPPED) {
         ("stopped", format!("start {workload}"))
     } else {
@@ -147,7 +110,7 @@ fn stopped(inquiry: &Inquiry<'_>, service: &Object, selector: &BTreeMap<String, 
 
     let finding = Finding::new(Cause::Suspended, service, format!("it has no pods, because {workload} is {state}"));
     let cure = format!("start it with `copepod {command} -n {namespace}`");
-    workloads.iter().all(|workload| workload.is_stopped).then(|| finding.cure(cure))
+    Some(finding.cure(cure))
 }
 
 fn nothing_selected(service: &Object, selector: &BTreeMap<String, String>, pods: &[&Object]) -> Finding {
@@ -175,26 +138,6 @@ fn nothing_selected(service: &Object, selector: &BTreeMap<String, String>, pods:
         "correct spec.selector, or start the workload that it selects",
         "if its service was deleted, apply the Compose file again",
     ))
-}
-
-/// The ports that a pod declares for the protocol of a Service's port.
-fn declared<'a>(pod: &'a Pod, port: &ServicePort) -> Vec<&'a ContainerPort> {
-    let containers =
-        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports.filter(|own| own.protocol == port.protocol).collect()
-}
-
-fn target_of(port: &ServicePort) -> IntOrString {
-    port.target_port.clone().unwrap_or(IntOrString::Int(port.port))
-}
-
-/// Whether a number or a name means this port of a container.
-fn means(target: &IntOrString, port: &ContainerPort) -> bool {
-    match target {
-        IntOrString::Int(number) => port.container_port == *number,
-        IntOrString::String(name) => port.name.as_ref() == Some(name),
-    }
 }
 
 fn wrong_target(service: &Object, port: &ServicePort, pods: &[(&Object, Pod)]) -> Option<Finding> {

@@ -157,6 +157,23 @@ fn a_service_is_checked_against_the_labels_and_ports_of_its_pods() {
 }
 
 #[test]
+fn a_pod_that_declares_only_other_ports_than_its_siblings_is_named() {
+    let other = |ports: Value| {
+        let mut value = pod(json!({"ready": true})).to_value();
+        value["spec"]["containers"][0]["ports"] = ports;
+        object("pods", "Pod", "db", value)
+    };
+    let database = || json!([{"containerPort": 5432, "protocol": "TCP"}]);
+    let named = "TargetPort: it sends a share of its connections to port 8080 of pod db, which declares only 5432";
+
+    for (target, ports, expected) in
+        [(json!(8080), database(), named), (json!("http"), database(), ""), (json!(8080), json!([]), "")]
+    {
+        assert_eq!(found(vec![service("web", target), pod(json!({"ready": true})), other(ports)]), expected);
+    }
+}
+
+#[test]
 fn a_network_policy_is_named_only_if_it_admits_nobody_to_the_port() {
     let port = |port: Value, protocol: &str| json!([{"ports": [{"port": port, "protocol": protocol}]}]);
     let table = [
@@ -372,11 +389,15 @@ fn a_suspended_schedule_names_the_command_that_resumes_it() {
 #[test]
 fn a_service_names_the_node_of_its_pods_that_others_cannot_reach() {
     let condition = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": "PeersUnreachable"});
-    let node = object("nodes", "Node", "n2", json!({"status": {"conditions": [condition]}}));
+    let conditions = json!([{"type": "Ready", "status": "True"}, condition]);
+    let node = object("nodes", "Node", "n2", json!({"status": {"conditions": conditions}}));
     let spec = json!({"nodeName": "n2", "containers": [{"name": "main"}]});
     let pod = object("pods", "Pod", "web", json!({"metadata": {"labels": {"app": "web"}}, "spec": spec}));
     let findings = found_by(&|key| !key.namespace().is_empty(), vec![service("web", json!(8080)), pod, node]);
-    assert!(findings.iter().any(|it| it.message.starts_with("it has pods on node n2, and")), "{findings:?}");
+    assert!(
+        findings.iter().any(|it| it.object.name == "n2" && it.message.starts_with("pod traffic between")),
+        "{findings:?}"
+    );
 }
 
 #[test]

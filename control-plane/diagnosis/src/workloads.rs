@@ -89,11 +89,6 @@ pub fn explain<'a>(inquiry: &mut Inquiry<'a>, object: &'a Object) -> BTreeMap<St
     if !is_complete {
         explain_dependents(inquiry, object);
         conditions::explain(inquiry, object);
-        if idleness.is_none()
-            && let Some(template) = &template
-        {
-            crate::dependencies::explain_stopped(inquiry, object, template);
-        }
         inquiry.findings.extend(idleness);
         inquiry.ask_controllers(object, &[]);
     }

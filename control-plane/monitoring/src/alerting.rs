@@ -16,6 +16,7 @@ mod notifier;
 mod observations;
 mod outages;
 mod overview;
+mod port_checks;
 mod records;
 mod servers;
 mod state_comparison;

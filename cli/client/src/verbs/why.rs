@@ -1,4 +1,4 @@
-//! `copepod why`: prints the server's diagnosis of an object, with the last log lines of failing containers.
+//! `copepod why`: prints the server's diagnosis of an object, with the last log lines of the containers that it asks for.
 
 use clap::Args;
 use copepod_api::{Kind, json, percent_encoding::encode, time::rfc3339};
@@ -31,7 +31,7 @@ pub async fn run(why: Why, client: &Client, namespace: Option<&str>) -> CliResul
 
     let scope = namespace.unwrap_or(client.namespace());
     match targets::one(client, scope, &why.what).await {
-        Ok((kind, name)) => explain_object(&why, client, scope, kind, name).await,
+        Ok((kind, name)) => explain_object(&why, client, scope, kind, name, &mut Vec::new()).await,
         Err(error) if error.cause == Some(FailureCause::UnknownName) && why.what.len() == 1 => {
             let application = find_application(client, namespace, &why.what[0]).await?.ok_or(error)?;
             explain_application(&why, client, &application).await
@@ -67,14 +67,20 @@ async fn explain_application(why: &Why, client: &Client, application: &Applicati
         say!("application {} in namespace {namespace}: {}", application.shown_name(), status::state(application));
     }
 
+    // Workloads that need each other have findings in common.
     let mut findings = Vec::new();
+    let mut printed = Vec::new();
     for workload in &application.workloads {
         let (kind, name) = targets::one(client, namespace, &[workload.to_string()]).await?;
         if why.output.is_some() {
             let answer = client.get(&format!("/copepod/v1/diagnosis?{}", query(kind, namespace, &name))).await??;
-            findings.extend_from_slice(json::list_at(&answer, "findings"));
+            for finding in json::list_at(&answer, "findings") {
+                if !findings.contains(finding) {
+                    findings.push(finding.clone());
+                }
+            }
         } else {
-            explain_object(why, client, namespace, kind, name).await?;
+            explain_object(why, client, namespace, kind, name, &mut printed).await?;
         }
     }
 
@@ -89,10 +95,18 @@ async fn explain_application(why: &Why, client: &Client, application: &Applicati
 fn query(kind: &Kind, namespace: &str, name: &str) -> String {
     let namespace = if kind.is_namespaced() { namespace } else { "" };
     let terms = [("group", &*kind.group), ("plural", &*kind.plural), ("namespace", namespace), ("name", name)];
-    terms.map(|(key, value)| format!("{key}={}", encode(value))).join("&")
+    terms.map(|(key, value)| format!("{key}={}", encode(value))).join("&") + "&connect=true"
 }
 
-async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind, name: String) -> CliResult {
+/// Leaves out the findings that are already `printed`, and adds the others to them.
+async fn explain_object(
+    why: &Why,
+    client: &Client,
+    namespace: &str,
+    kind: &Kind,
+    name: String,
+    printed: &mut Vec<Finding>,
+) -> CliResult {
     let is_namespace = kind.group.is_empty() && &*kind.plural == "namespaces";
     let overview = if is_namespace { Some(status::fetch(client, Some(&name)).await?) } else { None };
 
@@ -128,6 +142,11 @@ async fn explain_object(why: &Why, client: &Client, namespace: &str, kind: &Kind
 
     let mut heading = String::new();
     for finding in present.into_iter().chain(past) {
+        if printed.contains(finding) {
+            continue;
+        }
+        printed.push(finding.clone());
+
         let mut own = format!("{} {}", finding.object.kind.to_lowercase(), finding.object.name);
         own.extend(finding.container.iter().map(|container| format!(", container {container}")));
         own.extend(finding.past.map(|at| format!(", earlier, at {}", rfc3339(at))));

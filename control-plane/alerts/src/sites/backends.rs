@@ -13,13 +13,9 @@ use copepod_api::{
     releases::{RELEASES, Release},
     resource::{INGRESSES, PODS, SERVICES},
 };
-use copepod_diagnosis::ScalableWorkload;
+use copepod_diagnosis::{RESTARTED_RUN_MIN, ScalableWorkload};
 use copepod_problems::FindingSubject;
 use copepod_store::View;
-
-/// A container that crashes without a readiness probe is ready for a moment after each restart. It counts as serving
-/// when it has run for so many seconds.
-const RESTARTED_RUN_MIN: i64 = 20;
 
 /// While a canary has no pod, its requests go to the main backend.
 const CANARY: &str = "nginx.ingress.kubernetes.io/canary";

@@ -1,37 +1,30 @@
 //! Groups alerts by their cause.
 //!
 //! A crashing container also fails its rollout and its release, and takes its site down. These are four alerts, but one
-//! thing to fix. Alerts are visited from causes to effects. Each joins the problem of its own object, or of an object
-//! that it depends on, and otherwise starts a new problem.
+//! thing to fix. An alert joins the problem of the deepest part on its walk that is down and has an alert. Otherwise it
+//! joins the other alerts of its own object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     Key, NodeReadiness,
-    compose::{DEPENDS_ON, PROJECT_LABEL, SERVICE_LABEL},
-    releases::{RELEASES, Release},
-    resource::{DAEMON_SETS, NODES, PERSISTENT_VOLUME_CLAIMS, PODS},
+    releases::RELEASES,
+    resource::{DAEMON_SETS, NODES, PODS},
 };
-use copepod_controllers::storage::claim_users;
+use copepod_diagnosis::{DependencyWalker, NodeTrouble, PartState, WalkPart};
 use copepod_problems::{Alert, AlertRule, AlertSeverity, AlertSilence, RelatedSymptom, StatusProblem};
 use copepod_store::View;
 
-use super::{
-    StatusQuestion,
-    entrances::Entrance,
-    grants::UNCONFINED_ROLE,
-    open_ports::PORT_STILL_PUBLIC,
-    planned,
-    workloads::{self, Workload},
-};
+use super::{StatusQuestion, grants::UNCONFINED_ROLE, open_ports::PORT_STILL_PUBLIC, planned, workloads::Workload};
 use crate::{
+    explanations::can_be_effect,
     open_alerts::{DIAGNOSES_MAX, OpenAlert},
     rules::{REPLICAS_NOT_READY, Symptom, top_owner},
     settings::silences,
 };
 
 /// The alerts that can explain each other, from causes to effects.
-const CHAIN: [AlertRule; 21] = [
+const CHAIN: [AlertRule; 20] = [
     AlertRule::NODE_NOT_READY,
     AlertRule::SERVER_DISK_FULL,
     AlertRule::SERVER_STALLED,
@@ -50,7 +43,6 @@ const CHAIN: [AlertRule; 21] = [
     AlertRule::RELEASE_STUCK,
     AlertRule::SITE_DOWN,
     AlertRule::SITE_FAILING,
-    AlertRule::GATEWAY_ERRORS,
     AlertRule::BACKUP_FAILED,
     AlertRule::BACKUP_TOO_OLD,
 ];
@@ -68,25 +60,27 @@ const NOT_SERVING: [AlertRule; 4] =
 /// How long an outage is only a warning, because the workload may still be starting.
 const OUTAGE_GRACE_SECONDS: i64 = 300;
 
+/// How many times the cause of a cause is looked for. Annotations can make dependencies form a cycle.
+const DEPTH_MAX: usize = 10;
+
 /// Returns the problems, worst first.
 pub(super) fn problems(
     question: &StatusQuestion<'_>,
     mut alerts: Vec<OpenAlert>,
     workloads: &[Workload<'_>],
-    entrances: &[Entrance<'_>],
 ) -> Vec<StatusProblem> {
     let view = question.view;
-    let dependencies = Dependencies { view, workloads, entrances, lost_nodes: lost_nodes(view) };
     let silences: Vec<AlertSilence> = silences(view, question.now).into_values().collect();
 
-    let unreported = unreported_workloads(question, &dependencies, &alerts);
+    let unreported = unreported_workloads(question, workloads, &alerts);
     alerts.extend(unreported);
     let planned = planned::take_problems(question, &mut alerts);
     escalate_outages(question, workloads, &mut alerts);
 
-    let mut groups = group(alerts, &dependencies);
+    let mut groups = group(question, alerts);
     groups.sort_by_cached_key(|group| {
-        let is_urgent = rank(&group.cause).is_some() || EXPOSURES.into_iter().any(|rule| group.cause.is(rule));
+        let is_urgent =
+            group.members().any(|open| rank(open).is_some()) || EXPOSURES.into_iter().any(|rule| group.cause.is(rule));
         (group.is_silenced(&silences), !group.is_critical(&silences), !is_urgent)
     });
     for group in groups.iter_mut().take(DIAGNOSES_MAX) {
@@ -100,16 +94,18 @@ pub(super) fn problems(
 /// new, or be hidden behind the alert of their node.
 fn unreported_workloads(
     question: &StatusQuestion<'_>,
-    dependencies: &Dependencies<'_>,
+    workloads: &[Workload<'_>],
     alerts: &[OpenAlert],
 ) -> Vec<OpenAlert> {
     let reported: BTreeSet<Key> =
         alerts.iter().filter(|open| rank(open).is_some()).map(|open| open.alert.object.key()).collect();
 
+    let on_lost_nodes = on_lost_nodes(question.view);
+
     let mut found = Vec::new();
-    for Workload { object, subject, pods, .. } in dependencies.workloads {
+    for Workload { object, subject, pods, .. } in workloads {
         // A DaemonSet keeps its pod on a node that was drained and switched off.
-        let has_lost_node = object.key.resource != DAEMON_SETS && dependencies.lost_nodes.contains_key(&object.key);
+        let has_lost_node = object.key.resource != DAEMON_SETS && on_lost_nodes.contains(&object.key);
         let is_affected = pods.ready < pods.total && (pods.ready == 0 || has_lost_node);
         if !is_affected || reported.contains(&object.key) {
             continue;
@@ -177,27 +173,94 @@ impl Group {
     }
 }
 
-fn group(mut alerts: Vec<OpenAlert>, dependencies: &Dependencies<'_>) -> Vec<Group> {
-    alerts.sort_by_cached_key(|open| (rank(open).unwrap_or(CHAIN.len()), !dependencies.of(open).is_empty()));
+/// What the alerts of one problem have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum ProblemId {
+    /// The alerts of `CHAIN` about one object.
+    Object(Key),
+    /// One alert, by its object and name. Those of a node have separate causes.
+    Alert(Key, String),
+    Message(String),
+}
+
+impl ProblemId {
+    fn of(open: &OpenAlert) -> ProblemId {
+        let key = open.alert.object.key();
+        if SHARED.into_iter().any(|rule| open.is(rule)) {
+            ProblemId::Message(open.alert.message.clone())
+        } else if rank(open).is_some() && key.resource != NODES {
+            ProblemId::Object(key)
+        } else {
+            ProblemId::Alert(key, open.alert.name.clone())
+        }
+    }
+
+    fn of_node(name: &str, rule: AlertRule) -> ProblemId {
+        ProblemId::Alert(Key::new(NODES, "", name), rule.name.to_owned())
+    }
+}
+
+fn group(question: &StatusQuestion<'_>, mut alerts: Vec<OpenAlert>) -> Vec<Group> {
+    alerts.sort_by_key(|open| rank(open).unwrap_or(CHAIN.len()));
+    let causes = causes(question, &alerts);
+    let root_of = |own: &ProblemId| {
+        let chain = std::iter::successors(Some(own), |id| causes.get(id)?.as_ref());
+        chain.take(DEPTH_MAX).last().unwrap_or(own).clone()
+    };
+
+    // The first alert of a group is its cause, so effects come last.
+    alerts.sort_by_cached_key(|open| causes.get(&ProblemId::of(open)).is_some_and(Option::is_some));
 
     let mut groups: Vec<Group> = Vec::new();
-    let mut by_object = BTreeMap::<Key, usize>::new();
-    let mut by_message = BTreeMap::<String, usize>::new();
+    let mut places = BTreeMap::<ProblemId, usize>::new();
     for open in alerts {
-        let mut index = groups.len();
-        if rank(&open).is_some() {
-            let cause = dependencies.of(&open).iter().find_map(|key| by_object.get(key).copied());
-            index = *by_object.entry(open.alert.object.key()).or_insert(cause.unwrap_or(index));
-        } else if SHARED.into_iter().any(|rule| open.is(rule)) {
-            index = *by_message.entry(open.alert.message.clone()).or_insert(index);
-        }
-
-        match groups.get_mut(index) {
+        let own = ProblemId::of(&open);
+        let place = match own {
+            // These may have several alerts with one name, such as one for each binding.
+            ProblemId::Alert(ref key, _) if key.resource != NODES => groups.len(),
+            _ => *places.entry(root_of(&own)).or_insert(groups.len()),
+        };
+        match groups.get_mut(place) {
             Some(group) => group.effects.push(open),
             None => groups.push(Group { cause: open, effects: Vec::new() }),
         }
     }
     groups
+}
+
+/// Maps each problem to the one that explains its first alert, if there is one.
+fn causes(question: &StatusQuestion<'_>, alerts: &[OpenAlert]) -> BTreeMap<ProblemId, Option<ProblemId>> {
+    let known: BTreeSet<ProblemId> = alerts.iter().map(ProblemId::of).collect();
+    let mut walker = DependencyWalker::new(question.view, question.now);
+
+    let mut causes = BTreeMap::new();
+    for open in alerts {
+        causes.entry(ProblemId::of(open)).or_insert_with_key(|own| {
+            let key = open.alert.object.key();
+            let start = question.view.object(open.source.as_ref().unwrap_or(&key));
+
+            let mut suspects = Vec::new();
+            if open.is(AlertRule::SERVER_DOWN) {
+                suspects.push(ProblemId::of_node(key.name(), AlertRule::NODE_NOT_READY));
+            } else if let Some(start) = start.filter(|_| can_be_effect(&open.alert.name) || key.resource == RELEASES) {
+                let down = walker.walk(start).into_iter().filter(|part| part.state == PartState::Down);
+                suspects.extend(down.flat_map(|part| fatal_problems(&part, alerts)));
+            }
+            suspects.into_iter().find(|id| id != own && known.contains(id))
+        });
+    }
+    causes
+}
+
+/// Returns the problems by which a part that is down would explain the failure of others.
+fn fatal_problems(part: &WalkPart<'_>, alerts: &[OpenAlert]) -> Vec<ProblemId> {
+    let key = &part.object.key;
+    if key.resource != NODES {
+        return vec![ProblemId::Object(key.clone())];
+    }
+
+    let troubles = NodeTrouble::all(part.object, alerts.iter().map(|open| &open.alert));
+    troubles.into_iter().filter_map(NodeTrouble::fatal_alert).map(|rule| ProblemId::of_node(key.name(), rule)).collect()
 }
 
 fn has_silence(open: &OpenAlert, silences: &[AlertSilence]) -> bool {
@@ -208,73 +271,9 @@ fn rank(open: &OpenAlert) -> Option<usize> {
     CHAIN.into_iter().position(|rule| open.is(rule))
 }
 
-struct Dependencies<'a> {
-    view: &'a View,
-    workloads: &'a [Workload<'a>],
-    entrances: &'a [Entrance<'a>],
-    lost_nodes: BTreeMap<Key, Key>,
-}
-
-impl Dependencies<'_> {
-    /// Returns the objects whose problems would explain an alert.
-    fn of(&self, open: &OpenAlert) -> Vec<Key> {
-        let key = open.alert.object.key();
-        if open.is(AlertRule::SERVER_DOWN) {
-            return vec![Key::new(NODES, "", key.name())];
-        }
-        if open.is(AlertRule::POD_PENDING) {
-            return open.source.as_ref().map(|pod| self.of_pod(pod)).unwrap_or_default();
-        }
-        if open.is(REPLICAS_NOT_READY) {
-            return self.lost_nodes.get(&key).cloned().into_iter().collect();
-        }
-        if key.resource == RELEASES {
-            return self.of_release(&key);
-        }
-
-        let entrances = self.entrances.iter().filter(|entrance| entrance.object.key == key);
-        let backends = entrances.flat_map(|entrance| &entrance.workloads);
-        backends.flat_map(|workload| [Some(workload), self.lost_nodes.get(workload)]).flatten().cloned().collect()
-    }
-
-    /// Returns the PVCs of a pod, and the Compose services that it may still be waiting for.
-    fn of_pod(&self, key: &Key) -> Vec<Key> {
-        let Some(pod) = self.view.object(key).filter(|_| key.resource == PODS) else { return Vec::new() };
-        let claims = claim_users::claims_if_named(pod, "claimName").into_iter();
-        let mut needed: Vec<Key> =
-            claims.map(|claim| Key::new(PERSISTENT_VOLUME_CLAIMS, key.namespace(), claim)).collect();
-
-        let awaited = pod.meta.annotations.get(DEPENDS_ON).filter(|_| pod.node.is_none());
-        for dependency in awaited.unwrap_or_default().split_terminator(',') {
-            let service = dependency.split_once('=').map_or(dependency, |(service, _)| service);
-            let providers = workloads::in_namespace(self.workloads, key.namespace()).iter().filter(|workload| {
-                workload.pod_labels.get(SERVICE_LABEL).map(String::as_str) == Some(service)
-                    && workload.pod_labels.get(PROJECT_LABEL).map(String::as_str) == pod.meta.labels.get(PROJECT_LABEL)
-            });
-            needed.extend(providers.map(|workload| workload.object.key.clone()));
-        }
-        needed
-    }
-
-    /// Returns the workload that made a release fail, or else its migrations.
-    fn of_release(&self, key: &Key) -> Vec<Key> {
-        let Some(release) = self.view.object(key).and_then(|object| Release::of(object)) else { return Vec::new() };
-        let failure = release.status.failure.as_ref();
-        let suspects = release.spec.objects.iter();
-
-        suspects
-            .filter(|object| failure.map_or(object.migration, |failure| failure.object == object.label()))
-            .map(|object| object.key(key.namespace()))
-            .collect()
-    }
-}
-
-/// Maps each workload that has a pod on a node that is not Ready to that node.
-fn lost_nodes(view: &View) -> BTreeMap<Key, Key> {
-    let mut lost = BTreeMap::new();
-    for node in view.objects(&NODES, None).filter(|node| node.node_facts().health != NodeReadiness::Ready) {
-        let pods = view.pods_on(node.key.name()).filter(|pod| !pod.facts().has_ended());
-        lost.extend(pods.map(|pod| (top_owner(view, pod).key.clone(), node.key.clone())));
-    }
-    lost
+/// Returns the workloads that have a pod on a node that is not Ready.
+fn on_lost_nodes(view: &View) -> BTreeSet<&Key> {
+    let lost = view.objects(&NODES, None).filter(|node| node.node_facts().health != NodeReadiness::Ready);
+    let pods = lost.flat_map(|node| view.pods_on(node.key.name())).filter(|pod| !pod.facts().has_ended());
+    pods.map(|pod| &top_owner(view, pod).key).collect()
 }

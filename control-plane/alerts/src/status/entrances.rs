@@ -113,7 +113,11 @@ fn fault(question: &StatusQuestion<'_>, entrance: &Entrance<'_>) -> Option<OpenA
 
     let causes = [Cause::NotServed, Cause::SelectorMatchesNothing, Cause::Waiting];
     let findings = diagnose(question.view, &object.key, question.may_read, question.now);
-    let finding = findings.into_iter().find(|finding| finding.past.is_none() && causes.contains(&finding.cause))?;
+    let finding = findings.into_iter().find(|finding| {
+        // Workloads have their own alerts.
+        let key = finding.object.key();
+        finding.past.is_none() && causes.contains(&finding.cause) && (key == object.key || key.resource == SERVICES)
+    })?;
 
     let subject = FindingSubject::of(object);
     let cure = format!("run `copepod why {subject} -n {}`", subject.namespace);

@@ -2,7 +2,8 @@
 //! `/copepod/v1/node-loss`: what would be wrong after the failure of a node.
 //!
 //! They need no permission of their own: the answer covers only what the user may read anyway. Any server answers, also
-//! without a quorum, which is when people ask. Only disks and rehearsals are known to the leader alone.
+//! without a quorum, which is when people ask. Only the leader knows about disks and rehearsals, and can have nodes
+//! check the ports of pods.
 
 use std::{
     sync::Arc,
@@ -18,7 +19,7 @@ use copepod_api::{
     Key, MetricsPage, Resource, Status, StatusResult, User,
     resource::{NODES, SECRETS},
 };
-use copepod_store::{View, cluster_store::BoxFuture};
+use copepod_store::{LeaderLocation, View, cluster_store::BoxFuture};
 use http::Method;
 use serde::Deserialize;
 use serde_json::Value;
@@ -40,10 +41,13 @@ use crate::{
 /// How long an answer waits for the newest state before it is made of this server's.
 const FRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// How long the leader may take for a diagnosis with port checks, before this server answers without them.
+const PORT_CHECKS_MAX: Duration = Duration::from_secs(12);
+
 /// Knows what is wrong. `may_read` says whether the user may get an object, or list a collection if the key has no name.
 pub trait DiagnosticsSource: Send + Sync {
-    /// It may block.
-    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value;
+    /// It blocks. With `checks_ports`, the leader also has nodes connect to the ports of Services' pods.
+    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, checks_ports: bool) -> Value;
     fn problems(self: Arc<Self>, view: View, question: ProblemsQuestion) -> BoxFuture<'static, StatusResult<Value>>;
     fn test_receivers<'a>(&'a self, view: &'a View, trial: ReceiverTrial) -> BoxFuture<'a, StatusResult<Value>>;
     /// Asks machines about their disks. This works only on the leader.
@@ -127,6 +131,7 @@ struct Subject {
     name: String,
     host: Option<String>,
     show: DiskQuestion,
+    connect: bool,
 }
 
 pub async fn answer(
@@ -141,13 +146,19 @@ pub async fn answer(
         return Err(Status::method_not_allowed(format!("only {method} is supported here")));
     }
     let subject = Query::<Subject>::try_from_uri(request.uri());
-    let Subject { group, plural, namespace, name, host, show } =
+    let Subject { group, plural, namespace, name, host, show, connect } =
         subject.map_err(|error| Status::bad_request(error.body_text()))?.0;
     if matches!(endpoint, DiagnosticsEndpoint::Disks | DiagnosticsEndpoint::NodeLoss) {
         let for_leader = LeaderRequest::without_body(&user, &request, users::is_forwarded(&request));
         let forwarder = front.config.forwarder.as_ref();
         let outcome = leader_forwarding::forward_buffered(&*front.store, forwarder, &for_leader).await?;
         if let ForwardOutcome::Done(response) = outcome {
+            return Ok(response);
+        }
+    }
+    if connect && endpoint == DiagnosticsEndpoint::Diagnosis {
+        let for_leader = LeaderRequest::without_body(&user, &request, users::is_forwarded(&request));
+        if let Some(response) = ask_leader(front, &for_leader).await {
             return Ok(response);
         }
     }
@@ -194,12 +205,21 @@ pub async fn answer(
             let turn = front.forecasts.take(&user).await?;
             let diagnose = move || {
                 let _turn = turn;
-                Ok(source.diagnose(&view, &key, &may))
+                Ok(source.diagnose(&view, &key, &may, connect))
             };
             blocking(diagnose).await?
         }
     };
     Ok(response::value(200, &answer, Encoding::Json))
+}
+
+/// Returns the answer of the leader, if another server leads and answers in time.
+async fn ask_leader(front: &ApiFrontend, request: &LeaderRequest<'_>) -> Option<Response> {
+    let LeaderLocation::At(leader) = front.store.leader() else { return None };
+    let forwarder = front.config.forwarder.as_ref().filter(|_| !request.is_forwarded)?;
+
+    let response = tokio::time::timeout(PORT_CHECKS_MAX, forwarder.ask(&leader, request)).await.ok()??;
+    response.status().is_success().then_some(response)
 }
 
 /// Returns the function that `DiagnosticsSource` calls `may_read`.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use copepod_alerts::{
     ALERTS_NAMESPACE, Alert, AlertLedger, AlertReceiver, AlertSeverity, AlertSilence, DIAGNOSES_MAX, OpenAlert,
-    StatusQuestion, namespace_of,
+    StatusQuestion, WhyQuestion, is_site_alert, namespace_of,
 };
 use copepod_api::{
     Key, MetricsPage, Request, Status, StatusResult, Timestamp,
@@ -14,12 +14,14 @@ use copepod_api::{
 };
 use copepod_apiserver::{DiagnosticsSource, DiskQuestion, ProblemsForm, ProblemsQuestion, ReceiverTrial};
 use copepod_base::{lock, task};
-use copepod_diagnosis::{Cause, Finding, FindingSubject};
+use copepod_diagnosis::{Cause, Finding, FindingSubject, PortChecks};
 use copepod_store::{LeaderLocation, View, cluster_store::BoxFuture};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::{ClusterAlerts, delivery::Courier, disks, metrics, observations::Survey, overview, servers::server};
+use super::{
+    ClusterAlerts, delivery::Courier, disks, metrics, observations::Survey, overview, port_checks, servers::server,
+};
 
 impl ClusterAlerts {
     fn has_leader(&self) -> bool {
@@ -32,6 +34,25 @@ impl ClusterAlerts {
         alerts.extend(AlertLedger::load(view, Timestamp::now()).alerts);
         alerts.retain(|alert| alert.ended.is_none());
         alerts
+    }
+
+    /// Returns the findings of an object, and of the failing sites that need it. It may block.
+    fn walk_findings(
+        &self,
+        view: &View,
+        key: &Key,
+        may_read: &dyn Fn(&Key) -> bool,
+        checks_ports: bool,
+    ) -> Vec<Finding> {
+        let stored = || self.firing(view).into_iter().map(OpenAlert::stored).collect();
+        let alerts = self.observations.evaluated().unwrap_or_else(stored);
+        let question = WhyQuestion { view, key, may_read, alerts: &alerts, now: Timestamp::now() };
+
+        if !checks_ports || self.store.leader() != LeaderLocation::Here {
+            return question.answer(PortChecks::new());
+        }
+        let checks = port_checks::run(view, &*self.tunnels, question.ports_to_check());
+        question.answer(tokio::runtime::Handle::current().block_on(checks))
     }
 
     /// Returns the alert about the disk of a node, or about the disk that has the local volume of a PVC.
@@ -247,11 +268,12 @@ async fn send_tests(courier: &Courier, view: &View, trial: &ReceiverTrial, objec
 }
 
 impl DiagnosticsSource for ClusterAlerts {
-    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool) -> Value {
-        let mut findings = copepod_diagnosis::diagnose(view, key, may_read, Timestamp::now());
+    fn diagnose(&self, view: &View, key: &Key, may_read: &dyn Fn(&Key) -> bool, checks_ports: bool) -> Value {
+        let mut findings = self.walk_findings(view, key, may_read, checks_ports);
         let firing = self.firing(view);
         let own = firing.iter().filter(|it| it.object.key() == *key && is_visible(it, may_read));
         let unreported = own.filter(|it| !disks::is_disk_alert(it) && !copepod_alerts::repeats_diagnosis(it, view));
+        let unreported = unreported.filter(|it| !is_site_alert(&it.name));
         findings.extend(unreported.filter_map(copepod_alerts::alert_as_finding));
         findings.extend(self.disk_finding(view, key, &firing, may_read));
 

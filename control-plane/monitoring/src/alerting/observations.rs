@@ -87,6 +87,11 @@ impl ServerObservations {
         lock(&self.latest).own.iter().filter(|open| open.is_firing).map(|open| open.alert.clone()).collect()
     }
 
+    /// Returns the open alerts of the latest evaluation, if this server leads.
+    pub(super) fn evaluated(&self) -> Option<Vec<OpenAlert>> {
+        lock(&self.latest).evaluation.as_ref().map(|evaluation| evaluation.alerts.clone())
+    }
+
     pub(super) async fn survey(&self, members: &[RaftMember], view: &View) -> Survey {
         let requests: Vec<_> = members.iter().map(|member| self.fetch(member)).collect();
         let reports = join_all(requests).await;

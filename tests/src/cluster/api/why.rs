@@ -1,8 +1,11 @@
-//! `copepod why` for pods that are scheduled and do not work.
+//! `copepod why` for pods that are scheduled and do not work, or do not listen.
 
 use serde_json::{Value, json};
 
-use crate::cluster::harness::{BUSYBOX, LabCluster};
+use crate::cluster::{
+    harness::{BUSYBOX, LabCluster},
+    operations::endpoint,
+};
 
 #[test]
 #[ignore = "needs root, cluster"]
@@ -35,6 +38,35 @@ fn the_cause_is_told_with_the_last_words() {
         cluster.until(&format!("it is said why {pod} does not get on"), || {
             let told = cluster.ok(&["why", &format!("pod/{pod}")]);
             words.iter().all(|word| told.contains(word))
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn every_server_names_the_pod_of_a_service_that_refuses_connections() {
+    let cluster = LabCluster::up(3, 1);
+    let labels = json!({"app": "api"});
+    let pod = |name: &str, script: &str| {
+        let container = json!({"name": "main", "image": BUSYBOX, "command": ["sh", "-c", script]});
+        let spec = json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})
+    };
+    let spec = json!({"selector": labels, "ports": [{"port": 80, "targetPort": 8000}]});
+    let objects = [
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "api"}, "spec": spec}),
+        pod("open", "exec busybox httpd -f -p 8000 -h /bin"),
+        pod("closed", "echo the listener has ended; exec busybox httpd -f -p 127.0.0.1:8000 -h /bin"),
+    ];
+    cluster.apply(&objects.map(|object| object.to_string()).join("\n---\n"));
+    cluster.until_ready("api", 2);
+
+    for server in ["s1", "s2", "s3"] {
+        cluster.until(&format!("{server} names the pod"), || {
+            let told = cluster.ok(&["why", "service/api", "--server", &endpoint(&cluster, server)]);
+            told.starts_with("pod closed, container main:\n  it is ready, but refuses")
+                && told.contains("    the listener has ended")
+                && !told.contains("pod open")
         });
     }
 }

@@ -51,7 +51,7 @@ fn a_project_is_stopped_started_and_deleted_in_order() {
     a_paused_service_is_not_restarted(&cluster);
 
     run("stop db");
-    assert!(run("why shop").contains("it depends on db, which is stopped"));
+    assert!(run("why shop").contains("because deployment/db is stopped"));
     assert!(run("ps -a -o json db").contains(r#""state": "Stopped""#));
     run("start db");
 
