@@ -36,7 +36,9 @@ pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
     let running = deleted.iter().filter(|node| node.node_facts().health == NodeReadiness::Ready);
     let running: BTreeSet<&str> = running.map(|node| node.key.name()).collect();
     let drain = format!("copepod drain {} --move-volumes", Vec::from_iter(running.iter().copied()).join(" "));
-    let fix = format!("to move the pods and volumes first, run `{drain}`");
+    let repair =
+        deleted.iter().filter(|node| running.contains(node.key.name())).find_map(|node| failing_disk::advice_for(node));
+    let fix = repair.unwrap_or_else(|| format!("to move the pods and volumes first, run `{drain}`"));
 
     let mut hazards = Vec::new();
     for workload in served_only_by(review.before, &running) {
@@ -44,11 +46,9 @@ pub fn of_deletions(review: &WriteReview) -> Vec<Hazard> {
         let effect = format!("stop {workload} without waiting for a replacement");
         hazards.push(review.hazard_to(&key, HazardKind::Downtime, effect, Some(fix.clone()), "stop a workload"));
     }
-    for object in &deleted {
-        let node = object.key.name();
+    for node in deleted.iter().map(|node| node.key.name()) {
         let promote = format!("to continue with standbys or backups, first run `copepod volume promote --node {node}`");
-        let repair = failing_disk::advice_for(object);
-        let fix = if running.contains(node) { repair.as_ref().unwrap_or(&fix) } else { &promote };
+        let fix = if running.contains(node) { &fix } else { &promote };
         let volumes = review.after.objects(&PERSISTENT_VOLUMES, None);
         hazards.extend(volumes.filter_map(|volume| stranded(review, volume, node, fix)));
     }

@@ -4,7 +4,11 @@
 //! backs up every generation that it has not backed up yet. So the request survives this command and the leader, and a
 //! backup that was already running does not count as its result.
 
-use copepod_api::{Timestamp, backups::BackupCoverage};
+use copepod_api::{
+    Timestamp,
+    backups::{BackupCoverage, S3_SCHEME},
+    shell_word,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -37,6 +41,7 @@ struct WatchedMetadata {
 #[serde(default)]
 struct WatchedSpec {
     suspend: bool,
+    destination: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -73,12 +78,12 @@ pub(super) async fn run(name: &str, global: &Global) -> CliResult {
     let mut schedule = Watched::object(schedules(&client), name);
     loop {
         wait.next([&mut schedule]).await?;
-        let WatchedSchedule { metadata, status, .. } = parse(name, schedule.find().ok_or_else(|| deleted(name))?)?;
+        let WatchedSchedule { metadata, spec, status } = parse(name, schedule.find().ok_or_else(|| deleted(name))?)?;
         if metadata.uid != requested.uid {
             return Err(deleted(name));
         }
         if let Some(outcome) = status.outcome(requested.generation) {
-            return conclude(name, outcome, status.coverage.as_ref());
+            return conclude(name, &spec.destination, outcome, status.coverage.as_ref());
         }
 
         if !status.saving.is_empty() {
@@ -114,7 +119,7 @@ async fn request(client: &Client, name: &str) -> CliResult<WatchedMetadata> {
     Ok(parse(name, &schedules(client).merge(name, &patch).await??)?.metadata)
 }
 
-fn conclude(name: &str, outcome: &WatchedCondition, coverage: Option<&BackupCoverage>) -> CliResult {
+fn conclude(name: &str, destination: &str, outcome: &WatchedCondition, coverage: Option<&BackupCoverage>) -> CliResult {
     let message = format!("backupschedule/{name}: {}", plain(&outcome.message));
     let is_complete = outcome.status == "True";
     if is_complete {
@@ -123,7 +128,19 @@ fn conclude(name: &str, outcome: &WatchedCondition, coverage: Option<&BackupCove
     for line in coverage.into_iter().flat_map(BackupCoverage::lines) {
         eprintln!("{}", plain(&line));
     }
-    if is_complete { Ok(()) } else { Err(CliError::new(message)) }
+    if is_complete {
+        return Ok(());
+    }
+
+    let error = CliError::new(message);
+    if coverage.is_some() || !destination.starts_with(S3_SCHEME) {
+        return Err(error);
+    }
+    Err(error.hint(format!(
+        "the schedule uses its stored S3 keys; to replace them with the exported ones, run `copepod backup schedule \
+         {name} {}`",
+        shell_word(&plain(destination))
+    )))
 }
 
 fn parse(name: &str, schedule: &Value) -> CliResult<WatchedSchedule> {
