@@ -13,6 +13,7 @@ use copepod_api::{
     persistent_volumes,
     pod::{
         obstacles::{self, PullFailureKind, StartObstacle, VolumeFailureKind},
+        site_check::SiteCheckFailure,
         status,
     },
     pushed_images::PLACEHOLDER_REGISTRY,
@@ -99,6 +100,9 @@ impl PodEvidence<'_> {
         match probe.and_then(|probe| probe.tcp_socket.as_ref()).map(|socket| &socket.port) {
             _ if !is_of_compose(self.object) => {
                 "if it has started properly, check the probe in the pod spec".to_owned()
+            }
+            _ if SiteCheckFailure::of(self.pod).is_some_and(|failure| failure.container == container) => {
+                "its port is open, so look for the error of that request".to_owned()
             }
             Some(IntOrString::Int(port)) => {
                 format!("it must listen on 0.0.0.0:{port}, or `x-copepod.port` must specify its port")
