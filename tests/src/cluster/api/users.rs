@@ -173,17 +173,25 @@ fn a_pod_security_level_confines_the_users_of_a_namespace() {
 
 #[test]
 #[ignore = "needs root, cluster"]
-fn allowed_alert_networks_are_deleted_with_their_namespace() {
+fn allowed_alert_networks_and_roles_are_deleted_with_their_namespace() {
     let cluster = LabCluster::up(1, 1);
     for (namespace, address) in [("shop", "198.51.100.7"), ("bank", "198.51.100.8")] {
         cluster.ok(&["create", "namespace", namespace]);
         cluster.ok(&["alerts", "allow", address, "-n", namespace]);
+        cluster.apply(&format!(
+            "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {{name: {namespace}}},
+              roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view}},
+              subjects: [{{kind: ServiceAccount, name: default, namespace: {namespace}}}]}}"
+        ));
     }
 
     cluster.ok(&words("delete namespace shop"));
     let get = words("get configmap/copepod-alert-networks -n kube-system -o json");
     cluster.until("the permission is removed", || !cluster.ok(&get).contains("198.51.100.7"));
     assert!(cluster.ok(&get).contains("198.51.100.8"));
+
+    let has_subjects = |name| cluster.get(&["clusterrolebinding", name])["subjects"].is_array();
+    assert_eq!(["shop", "bank"].map(has_subjects), [false, true]);
 }
 
 #[test]
