@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -81,7 +81,7 @@ pub struct EmbeddedNetworkBackend {
     mesh: MeshManager,
     survey: PathSurvey,
     /// The endpoints of the Service `kubernetes`.
-    servers: Mutex<BTreeSet<IpAddr>>,
+    servers: Mutex<BTreeSet<SocketAddr>>,
     /// The MTU of the uplink; `None` if this node takes no part in probes and fallbacks.
     probe_mtu: Option<u32>,
     announcer: AddressAnnouncer,

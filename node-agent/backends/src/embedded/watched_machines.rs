@@ -1,6 +1,6 @@
 //! The machines whose failure ends the connections of this node's pods.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use copepod_interfaces::{ClusterNetworkState, PodCidrRoutes};
 use copepod_network::WatchedMachine;
@@ -9,24 +9,28 @@ use copepod_network::WatchedMachine;
 const API_SLICE: &str = "default/kubernetes";
 
 /// The addresses at which pods reach the API.
-pub fn servers(cluster: &ClusterNetworkState) -> BTreeSet<IpAddr> {
+pub fn servers(cluster: &ClusterNetworkState) -> BTreeSet<SocketAddr> {
     let slices = cluster.slices.range(API_SLICE.to_owned()..).take_while(|(key, _)| key.starts_with(API_SLICE));
-    let of_api = slices.filter(|(_, slice)| slice.service == "kubernetes");
-    of_api.flat_map(|(_, slice)| slice.endpoints.keys().copied()).collect()
+
+    let mut servers = BTreeSet::new();
+    for (_, slice) in slices.filter(|(_, slice)| slice.service == "kubernetes") {
+        let Some(port) = slice.ports.first().and_then(|port| u16::try_from(port.port).ok()) else { continue };
+        servers.extend(slice.endpoints.keys().map(|address| SocketAddr::new(*address, port)));
+    }
+    servers
 }
 
 /// Lists the other nodes that answer probes, and the servers that are none of them.
-pub fn list(nodes: &PodCidrRoutes, servers: &BTreeSet<IpAddr>) -> Vec<WatchedMachine> {
+pub fn list(nodes: &PodCidrRoutes, servers: &BTreeSet<SocketAddr>) -> Vec<WatchedMachine> {
     let Some((own, _)) = nodes.own else { return Vec::new() };
     let mut covered = nodes.own_addresses();
 
     let mut machines = Vec::new();
     for (pods, node) in nodes.mesh.iter().filter(|(pods, node)| **pods != own && node.info.probe_mtu.is_some()) {
         covered.extend(node.addresses());
-        machines.push(WatchedMachine { pods: Some(*pods), addresses: node.addresses().collect() });
+        machines.push(WatchedMachine::Node { pods: *pods, addresses: node.addresses().collect() });
     }
 
-    let others = servers.difference(&covered);
-    machines.extend(others.map(|address| WatchedMachine { pods: None, addresses: vec![*address] }));
+    machines.extend(servers.iter().filter(|api| !covered.contains(&api.ip())).copied().map(WatchedMachine::Server));
     machines
 }

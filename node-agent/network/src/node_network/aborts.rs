@@ -66,7 +66,7 @@ impl NodeNetwork {
                 tracing::warn!(%error, "cannot list the tracked connections; those to lost pods may hang");
             });
             for entry in entries.unwrap_or_default() {
-                ends.extend(ends_of(entry).into_iter().filter(|end| is_wanted(end.peer) && self.is_of_cluster(end)));
+                ends.extend(ends_of(entry).into_iter().filter(|end| is_wanted(end.peer)));
             }
         }
         ends
@@ -90,10 +90,11 @@ impl NodeNetwork {
             tokio::time::sleep(READER_INTERVAL).await;
         }
     }
+}
 
-    /// Connections between two machines, such as those of SSH, involve neither a pod nor a Service.
-    fn is_of_cluster(&self, end: &ConnectionEnd) -> bool {
-        end.remote != end.peer || [end.local, end.peer].iter().any(|side| self.layout.has(side.ip()))
+impl ConnectionEnd {
+    pub fn is_translated(&self) -> bool {
+        self.remote != self.peer
     }
 }
 

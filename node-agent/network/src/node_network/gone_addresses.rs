@@ -59,11 +59,19 @@ const TRIED_PEERS_MAX: usize = 4;
 /// The pause before connection tracking is scanned again for a silent machine that had no connections.
 const RESCAN_PAUSE: Duration = Duration::from_secs(10);
 
-/// Another machine of the cluster: a node, or a server without an agent.
+/// How often, and at which interval, an exit is reported to a node that does not answer. An agent may be restarting.
+const NOTICES_MAX: usize = 20;
+const NOTICE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Another machine of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchedMachine {
-    pub pods: Option<Ipv4Net>,
-    pub addresses: Vec<IpAddr>,
+pub enum WatchedMachine {
+    Node {
+        pods: Ipv4Net,
+        addresses: Vec<IpAddr>,
+    },
+    /// A server without an agent, with the address of its API.
+    Server(SocketAddr),
 }
 
 /// A closed port disturbs no program, but a firewall or a NetworkPolicy may pass only the connection's own port.
@@ -73,11 +81,29 @@ enum ProbedPort {
     OfConnection,
 }
 
-/// Addresses that are reached in the same way, with the address that answers probes for them.
+/// Where the probes of a machine go.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Responder {
+    /// The probe address of a node.
+    Node(Ipv4Addr),
+    Server(SocketAddr),
+}
+
+/// The pod range of another node, or one address of another machine. The two may be reached in different ways.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct WatchedRange {
     range: IpNet,
-    responder: IpAddr,
+    has_pods: bool,
+    responder: Responder,
+}
+
+impl WatchedRange {
+    fn node(&self) -> Option<Ipv4Addr> {
+        match self.responder {
+            Responder::Node(node) => Some(node),
+            Responder::Server(_) => None,
+        }
+    }
 }
 
 /// A range that did not answer a probe, with the connections to it.
@@ -122,22 +148,19 @@ impl NodeNetwork {
     /// Handles the connections to a pod that may have exited, on this node or another one.
     async fn handle_exit(&self, pod: IpAddr, ends: Vec<ConnectionEnd>, machines: MachineList<'_>) {
         let watched = self.watched_ranges(machines);
-        let node_with = |address: IpAddr| {
-            let nodes = watched.iter().filter(|it| self.layout.has(it.responder));
-            nodes.filter(|it| it.range.contains(&address)).map(|it| it.responder).next()
-        };
-        if !self.range().is_some_and(|own| self.pod_ranges(own).iter().any(|range| range.contains(&pod))) {
-            if let Some(node) = node_with(pod) {
+        if !self.is_own_pod(pod) {
+            let holder = watched.iter().find(|it| it.has_pods && it.range.contains(&pod));
+            if let Some(node) = holder.and_then(WatchedRange::node) {
                 self.review(node, pod, ends).await;
             }
             return;
         }
 
-        let nodes: BTreeSet<IpAddr> = ends.iter().filter_map(|end| node_with(end.local.ip())).collect();
-        let notice = presence::exit_notice(pod);
+        let affected = watched.iter().filter(|it| ends.iter().any(|end| it.range.contains(&end.local.ip())));
+        let nodes: BTreeSet<Ipv4Addr> = affected.filter_map(WatchedRange::node).collect();
         let mut notices = Vec::new();
         for node in nodes {
-            notices.push(probe::exchange(self.probe_ends(node), &notice, ANSWER_MAX));
+            notices.push(self.report_exit(node, pod));
         }
 
         let asked_at = Instant::now();
@@ -145,8 +168,18 @@ impl NodeNetwork {
         tokio::join!(join_all(notices), self.abort_unless_held(ends, holder, asked_at));
     }
 
+    /// Has another node review its connections to a pod of this node.
+    async fn report_exit(&self, node: Ipv4Addr, pod: IpAddr) {
+        for _ in 0..NOTICES_MAX {
+            if probe::exchange(self.probe_ends(node), &presence::exit_notice(pod), ANSWER_MAX).await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(NOTICE_PAUSE).await;
+        }
+    }
+
     /// Asks another node who holds the address of a pod, and aborts the connections to a previous holder.
-    async fn review(&self, node: IpAddr, pod: IpAddr, ends: Vec<ConnectionEnd>) {
+    async fn review(&self, node: Ipv4Addr, pod: IpAddr, ends: Vec<ConnectionEnd>) {
         let asked_at = Instant::now();
         let answer = probe::exchange(self.probe_ends(node), &presence::query(pod), ANSWER_MAX).await;
         if let Some(holder) = answer.ok().and_then(|answer| AddressHolder::decode(&answer)) {
@@ -174,6 +207,8 @@ impl NodeNetwork {
         loop {
             let next_round = Instant::now() + ROUND;
             let previous = std::mem::replace(&mut watched, self.watched_ranges(machines));
+            self.presence.set_nodes(watched.iter().filter_map(WatchedRange::node).map(IpAddr::V4).collect());
+
             // A failed server leaves the endpoints of the API at about the time that it misses a probe.
             let departed = previous.into_iter().filter(|range| watched.binary_search(range).is_err());
             let turn = watched.iter().cycle().skip(position).take(watched.len().min(ROUND_RANGES_MAX)).copied();
@@ -200,12 +235,12 @@ impl NodeNetwork {
 
     async fn find_suspects(&self, due: Vec<WatchedRange>) -> Vec<SuspectRange> {
         let silent_since = Instant::now();
-        let responders: BTreeSet<IpAddr> = due.iter().map(|it| it.responder).collect();
+        let responders: BTreeSet<Responder> = due.iter().map(|it| it.responder).collect();
         let mut probes = Vec::new();
         for responder in &responders {
-            probes.push(probe::answers(self.probe_ends(*responder), PROBE_BYTES, ANSWER_MAX));
+            probes.push(self.probe(*responder, ANSWER_MAX));
         }
-        let answers: BTreeMap<IpAddr, bool> = responders.into_iter().zip(join_all(probes).await).collect();
+        let answers: BTreeMap<Responder, bool> = responders.into_iter().zip(join_all(probes).await).collect();
 
         let silent: Vec<WatchedRange> = due.into_iter().filter(|it| !answers[&it.responder]).collect();
         if silent.is_empty() {
@@ -214,11 +249,17 @@ impl NodeNetwork {
 
         let ranges: Vec<IpNet> = silent.iter().map(|it| it.range).collect();
         let ends = self.connections_to(&ranges).await;
-        let suspect = |watched: WatchedRange| {
-            let ends = ends.iter().filter(|end| watched.range.contains(&end.peer.ip())).cloned().collect();
-            SuspectRange { watched, silent_since, ends }
-        };
+        let suspect = |watched| SuspectRange { watched, silent_since, ends: self.ends_in(watched, &ends) };
         silent.into_iter().map(suspect).collect()
+    }
+
+    /// Selects the connections to a range, except those between two machines' own programs, such as SSH.
+    fn ends_in(&self, watched: WatchedRange, ends: &[ConnectionEnd]) -> Vec<ConnectionEnd> {
+        let in_range = ends.iter().filter(|end| watched.range.contains(&end.peer.ip()));
+        in_range
+            .filter(|end| watched.has_pods || end.is_translated() || self.is_own_pod(end.local.ip()))
+            .cloned()
+            .collect()
     }
 
     /// Returns the range when it should be probed again.
@@ -226,35 +267,42 @@ impl NodeNetwork {
         let SuspectRange { watched, silent_since, ends } = suspect;
         if ends.is_empty() {
             tokio::time::sleep(RESCAN_PAUSE).await;
-            return watched;
-        }
-
-        let has_pods = self.layout.has(watched.range.addr());
-        if !self.answers_in_time(watched.responder, &ends).await {
-            if has_pods {
-                self.presence.give_up(watched.responder, silent_since);
-            }
-            // This list includes the connections that were attempted in the meantime.
-            let ends = self.connections_to(&[watched.range]).await;
-            self.abort(ends, PeerLoss::Silent(silent_since)).await;
-        } else if has_pods {
+        } else if !self.answers_in_time(watched.responder, &ends).await {
+            self.give_up(watched, silent_since).await;
+        } else if let Some(node) = watched.node().filter(|_| watched.has_pods) {
             let mut reviews = Vec::new();
             for (pod, ends) in by_peer(ends) {
-                reviews.push(self.review(watched.responder, pod, ends));
+                reviews.push(self.review(node, pod, ends));
             }
             join_all(reviews).await;
         }
         watched
     }
 
+    /// Aborts the connections to a silent range, including those that were attempted during its silence.
+    async fn give_up(&self, watched: WatchedRange, silent_since: Instant) {
+        let ends = self.ends_in(watched, &self.connections_to(&[watched.range]).await);
+
+        // The resets are lost, so a node that returns without having noticed the silence would keep its ends.
+        let mut notices = Vec::new();
+        if let Some(node) = watched.node().filter(|_| watched.has_pods) {
+            self.presence.give_up(node.into(), silent_since);
+            let pods: BTreeSet<IpAddr> = ends.iter().map(|end| end.local.ip()).collect();
+            for pod in pods.into_iter().filter(|pod| self.is_own_pod(*pod)) {
+                notices.push(self.report_exit(node, pod));
+            }
+        }
+        tokio::join!(self.abort(ends, PeerLoss::Silent(silent_since)), join_all(notices));
+    }
+
     /// Whether the machine or a peer of these connections answers before the last stage ends.
-    async fn answers_in_time(&self, responder: IpAddr, ends: &[ConnectionEnd]) -> bool {
+    async fn answers_in_time(&self, responder: Responder, ends: &[ConnectionEnd]) -> bool {
         // A client's port is closed, so servers come first, by their lower ports.
         let peers: BTreeSet<(u16, IpAddr)> = ends.iter().map(|end| (end.peer.port(), end.peer.ip())).collect();
 
-        let mut attempts: FuturesUnordered<BoxFuture<'static, bool>> = FuturesUnordered::new();
+        let mut attempts: FuturesUnordered<BoxFuture<'_, bool>> = FuturesUnordered::new();
         for (duration, probed_port) in STAGES {
-            attempts.push(probe::answers(self.probe_ends(responder), PROBE_BYTES, duration / probe::TRIES).boxed());
+            attempts.push(self.probe(responder, duration / probe::TRIES).boxed());
             for &(port, address) in peers.iter().take(TRIED_PEERS_MAX) {
                 let port = if probed_port == ProbedPort::Closed { probe::PORT } else { port };
                 attempts.push(kernel_answers(SocketAddr::new(address, port)).boxed());
@@ -272,16 +320,41 @@ impl NodeNetwork {
         false
     }
 
+    /// Whether a machine answers within three times `wait`. A server's kernel rejects the datagram, which is an answer.
+    /// After the first wait, TCP is tried too, because an agent may hang, and a firewall may pass only the API's port.
+    async fn probe(&self, responder: Responder, wait: Duration) -> bool {
+        let (ends, port) = match responder {
+            Responder::Node(node) => (self.probe_ends(node), probe::PORT),
+            Responder::Server(api) if api.is_ipv4() => ((Ipv4Addr::UNSPECIFIED.into(), api.ip()), api.port()),
+            Responder::Server(api) => ((Ipv6Addr::UNSPECIFIED.into(), api.ip()), api.port()),
+        };
+        let over_tcp = async {
+            tokio::time::sleep(wait).await;
+            kernel_answers(SocketAddr::new(ends.1, port)).await
+        };
+        tokio::select! {
+            biased;
+            true = over_tcp => true,
+            is_answered = probe::answers(ends, PROBE_BYTES, wait) => is_answered,
+        }
+    }
+
     /// The ranges of all other machines, in order.
     fn watched_ranges(&self, machines: MachineList<'_>) -> Vec<WatchedRange> {
         let mut watched = BTreeSet::new();
-        for WatchedMachine { pods, addresses } in machines() {
-            let of_node = pods.map(|pods| IpAddr::V4(probe::address(pods)));
-            let pod_ranges = pods.map(|pods| self.pod_ranges(pods)).unwrap_or_default();
-            for range in pod_ranges.into_iter().chain(addresses.into_iter().map(IpNet::from)) {
-                // A server's kernel answers a probe with "port unreachable".
-                watched.insert(WatchedRange { range, responder: of_node.unwrap_or(range.addr()) });
-            }
+        for machine in machines() {
+            let (pod_ranges, addresses, responder) = match machine {
+                WatchedMachine::Node { pods, addresses } => {
+                    (self.pod_ranges(pods), addresses, Responder::Node(probe::address(pods)))
+                }
+                WatchedMachine::Server(api) => (Vec::new(), vec![api.ip()], Responder::Server(api)),
+            };
+            watched.extend(pod_ranges.into_iter().map(|range| WatchedRange { range, has_pods: true, responder }));
+            watched.extend(addresses.into_iter().map(|it| WatchedRange {
+                range: it.into(),
+                has_pods: false,
+                responder,
+            }));
         }
         watched.into_iter().collect()
     }
@@ -291,14 +364,13 @@ impl NodeNetwork {
         [IpNet::V4(pods)].into_iter().chain(ipv6).collect()
     }
 
-    /// The source and destination of a probe. Nodes accept probes only from each other's probe addresses.
-    fn probe_ends(&self, responder: IpAddr) -> (IpAddr, IpAddr) {
-        let source = match self.range().filter(|_| self.layout.has(responder)) {
-            Some(own) => probe::address(own).into(),
-            None if responder.is_ipv4() => Ipv4Addr::UNSPECIFIED.into(),
-            None => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        (source, responder)
+    fn is_own_pod(&self, address: IpAddr) -> bool {
+        self.range().is_some_and(|own| self.pod_ranges(own).iter().any(|range| range.contains(&address)))
+    }
+
+    /// The source and destination of a datagram. Nodes accept them only from each other's probe addresses.
+    fn probe_ends(&self, node: Ipv4Addr) -> (IpAddr, IpAddr) {
+        (self.range().map_or(Ipv4Addr::UNSPECIFIED, probe::address).into(), node.into())
     }
 }
 

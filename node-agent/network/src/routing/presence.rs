@@ -73,6 +73,8 @@ pub struct PodPresence {
     pods: Mutex<BTreeMap<IpAddr, PresentPod>>,
     /// The nodes whose connections this node has aborted, by their probe address, with the start of their silence.
     given_up: Mutex<BTreeMap<IpAddr, Instant>>,
+    /// The probe addresses of the other nodes. A pod may reach the port too, but must not cause work.
+    nodes: Mutex<BTreeSet<IpAddr>>,
     /// The addresses of pods on any node that may have exited.
     exits: Mutex<BTreeSet<IpAddr>>,
     has_exits: Notify,
@@ -98,6 +100,10 @@ impl PodPresence {
             lock(&self.pods).remove(address);
             self.note_exit(*address);
         }
+    }
+
+    pub fn set_nodes(&self, nodes: BTreeSet<IpAddr>) {
+        *lock(&self.nodes) = nodes;
     }
 
     pub fn netns_of(&self, address: IpAddr) -> Option<PathBuf> {
@@ -137,7 +143,7 @@ impl PodPresence {
         let address = Ipv6Addr::from(*address.first_chunk::<16>()?).to_canonical();
         match *kind {
             QUERY => Some(self.holder(address, Some(asker)).encode()),
-            EXIT => {
+            EXIT if lock(&self.nodes).contains(&asker) => {
                 self.note_exit(address);
                 Some(vec![NOTED])
             }
@@ -198,6 +204,17 @@ mod tests {
 
         assert!(matches!(asked(&presence, ASKER), AddressHolder::Recent(age) if age >= silence));
         assert_eq!(asked(&presence, "10.244.3.1".parse().unwrap()), AddressHolder::Established);
+    }
+
+    #[test]
+    fn only_a_node_may_report_an_exit() {
+        let presence = PodPresence::default();
+        presence.set_nodes([ASKER].into());
+        assert_eq!(presence.answer(&exit_notice(POD), "10.244.2.7".parse().unwrap()), None);
+        assert!(lock(&presence.exits).is_empty());
+
+        assert_eq!(presence.answer(&exit_notice(POD), ASKER), Some(vec![NOTED]));
+        assert_eq!(*lock(&presence.exits), [POD].into());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::{TcpListener, TcpStream},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use copepod_network::Protocol;
@@ -15,6 +15,8 @@ use crate::{
 
 /// Far more than the 15 s after which a silent machine is gone, and far less than TCP would wait.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(90);
+
+const IGNORE_PROBES: &str = "tcp dport 8471 drop; udp dport 8471 drop;";
 
 /// Connects two pods, and returns the client's and the server's socket. The server listens for both IP families.
 fn connect(client: &NetnsPod, server: &NetnsPod, address: &str) -> (TcpStream, TcpStream) {
@@ -31,6 +33,20 @@ fn port_of(pod: &NetnsPod) -> String {
 fn assert_aborted(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(ABORT_TIMEOUT)).unwrap();
     assert_eq!(stream.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::ConnectionAborted));
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + ABORT_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "gave up waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Adds a chain to a node. In `prerouting`, it comes before connection tracking.
+fn filter(node: &NetnsNode, hook: &str, rules: &str) {
+    let chain = format!("type filter hook {hook} priority -300; {rules}");
+    node.space.sh(&format!("nft 'table ip on_{hook} {{ chain rules {{ {chain} }}; }}'"));
 }
 
 fn remove(node: &NetnsNode, uid: &'static str) {
@@ -77,10 +93,7 @@ fn a_client_that_only_writes_gets_an_error_and_a_slow_reader_gets_the_last_bytes
     reader.peek(&mut [0]).unwrap();
     remove(&one, "exiting");
 
-    assert!((0..9000).any(|_| {
-        std::thread::sleep(ABORT_TIMEOUT / 9000);
-        writer.take_error().unwrap().is_some()
-    }));
+    wait_until("the writer has an error", || writer.take_error().unwrap().is_some());
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
     assert_eq!(text, "last words");
@@ -88,28 +101,33 @@ fn a_client_that_only_writes_gets_an_error_and_a_slow_reader_gets_the_last_bytes
 
 #[test]
 #[ignore = "needs root, ip, nft"]
-fn a_silent_machine_loses_its_connections_but_one_that_only_ignores_probes_keeps_them() {
+fn a_silent_machine_loses_its_connections_but_one_whose_agent_hangs_keeps_them() {
     let mut wire = NetnsLan::new();
-    let (one, hung, dead) = (wire.node(), wire.node(), wire.node());
-    one.peers(&[&hung, &dead]);
-    for node in [&one, &hung, &dead] {
+    let (one, firewalled, isolated, dead) = (wire.node(), wire.node(), wire.node(), wire.node());
+    let others = [&firewalled, &isolated, &dead];
+    one.peers(&others);
+    one.services(&[]);
+    let client = one.pod("client");
+    let [(_first, mut past_firewall), (_second, mut past_policy), (_third, mut lost)] = others.map(|node| {
+        node.peers(&[&one]);
         node.services(&[]);
-    }
-    hung.peers(&[&one]);
-    dead.peers(&[&one]);
-    let (client, on_hung, on_dead) = (one.pod("client"), hung.pod("hung"), dead.pod("dead"));
-    on_hung.space.serve("hung", 8080);
-    let mut kept = client.space.connect(&port_of(&on_hung)).unwrap();
-    let (mut lost, _server) = connect(&client, &on_dead, &port_of(&on_dead));
+        let pod = node.pod("server");
+        pod.space.serve("server", 8080);
+        let stream = client.space.connect(&port_of(&pod)).unwrap();
+        (pod, stream)
+    });
 
-    // Only the connection's own port passes, as with a hung agent and a NetworkPolicy.
-    let rules = "type filter hook prerouting priority -400; tcp dport 8471 drop; udp dport 8471 drop;";
-    hung.space.sh(&format!("nft 'table ip probes {{ chain rules {{ {rules} }}; }}'"));
+    // A firewall passes only the connection's own port, and a NetworkPolicy passes no new connection.
+    filter(&firewalled, "prerouting", IGNORE_PROBES);
+    filter(&isolated, "input", "udp dport 8471 drop;");
+    filter(&isolated, "forward", "ct state new drop;");
     dead.space.sh("ip link set eth0 down");
-    one.abort_dead_connections(&[&hung, &dead]);
+    one.abort_dead_connections(&others);
 
     assert_aborted(&mut lost);
-    assert_eq!(again(&mut kept), format!("hung to {}", client.address));
+    for kept in [&mut past_firewall, &mut past_policy] {
+        assert_eq!(again(kept), format!("server to {}", client.address));
+    }
 }
 
 #[test]
@@ -121,23 +139,40 @@ fn a_pod_that_returns_with_its_address_keeps_only_its_new_connections() {
     let (client, old) = (one.pod("client"), two.pod("rebooting"));
     let (mut before, _server) = connect(&client, &old, &port_of(&old));
 
-    // The second node sends no notice of the exit, as after a power cut.
-    let rules = "type filter hook prerouting priority -400; drop;";
-    two.space.sh(&format!("nft 'table ip off {{ chain rules {{ {rules} }}; }}'"));
-    two.with(async |network| network.disconnect("rebooting").await).unwrap();
-    let attempts = "type filter hook output priority 0; tcp dport 8471 counter;";
-    one.space.sh(&format!("nft 'table ip watch {{ chain rules {{ {attempts} }}; }}'"));
-    one.abort_dead_connections(&[&two]);
-    while one.space.sh("nft list table ip watch").contains("packets 0 ") {
-        std::thread::sleep(Duration::from_millis(50));
-    }
-
+    // The second node reboots, so it sends no notice of the exit. That takes longer than an answer to a query may.
+    std::thread::sleep(Duration::from_secs(2));
     let new = two.pod("rebooting");
     assert_eq!(new.address, old.address);
     new.space.serve("new", 8080);
-    two.space.sh("nft delete table ip off");
     let mut after = client.space.connect(&port_of(&new)).unwrap();
+
+    // It answers again when the first node has listed both connections.
+    filter(&two, "prerouting", IGNORE_PROBES);
+    filter(&one, "output", &format!("ip daddr {} tcp dport 8471 counter;", new.address));
+    one.abort_dead_connections(&[&two]);
+    wait_until("the pod is probed", || !one.space.sh("nft list table ip on_output").contains("packets 0 "));
+    two.space.sh("nft delete table ip on_prerouting");
 
     assert_aborted(&mut before);
     assert_eq!(again(&mut after), format!("new to {}", client.address));
+}
+
+#[test]
+#[ignore = "needs root, ip, nft"]
+fn a_node_that_has_not_noticed_a_partition_learns_that_its_peer_has_given_up() {
+    let (one, two, _outside) = two_nodes();
+    one.services(&[]);
+    two.services(&[]);
+    let (server, client) = (one.pod("server"), two.pod("client"));
+    let (mut waiting, mut server_side) = connect(&client, &server, &port_of(&server));
+
+    // The connection is idle for longer than an answer to a query may take.
+    std::thread::sleep(Duration::from_secs(2));
+    filter(&two, "prerouting", "drop;");
+    one.abort_dead_connections(&[&two]);
+    assert_aborted(&mut server_side);
+
+    two.space.sh("nft delete table ip on_prerouting");
+    two.abort_dead_connections(&[&one]);
+    assert_aborted(&mut waiting);
 }

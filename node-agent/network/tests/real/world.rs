@@ -306,7 +306,7 @@ impl NetnsNode {
     /// Has it abort the connections to pods that exit, and to these nodes when they are silent.
     pub fn abort_dead_connections(&self, others: &[&NetnsNode]) {
         let machine =
-            |(pods, address): (Ipv4Net, Ipv4Addr)| WatchedMachine { pods: Some(pods), addresses: vec![address.into()] };
+            |(pods, address): (Ipv4Net, Ipv4Addr)| WatchedMachine::Node { pods, addresses: vec![address.into()] };
         let machines: Vec<WatchedMachine> = others.iter().map(|node| machine(node.as_peer())).collect();
         let network = self.network.clone();
         self.runtime.spawn(async move { network.abort_dead_connections(&|| machines.clone()).await });
