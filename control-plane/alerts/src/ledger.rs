@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use copepod_api::{
     CollectMap, Key, Revision, Timestamp,
     k8s_openapi::api::core::v1::ConfigMap,
-    resource::{BACKUP_SCHEDULES, PODS},
+    resource::{BACKUP_SCHEDULES, NODES, PODS},
     time,
 };
 use copepod_controllers::storage::claim_users;
@@ -47,6 +47,9 @@ const KEEP_FIRING: i64 = 30;
 
 /// A new leader needs so many seconds until it has measured everything once.
 const MEASURING: i64 = 180;
+
+/// The leader reads the disks of at least so many nodes in a second.
+const DISKS_READ_PER_SECOND: usize = 5;
 
 /// For how many seconds the end of an alert is kept for a receiver that does not answer.
 const ENDED_MAX: i64 = 24 * 3600;
@@ -186,7 +189,7 @@ impl AlertLedger {
         let mut ledger: AlertLedger = stored.unwrap_or_default();
         let firing = ledger.alerts.iter().filter(|alert| alert.ended.is_none());
         ledger.fires_until =
-            firing.map(|alert| (id_of(alert), now.as_second() + grace_after_election(&alert.name))).collect_map();
+            firing.map(|alert| (id_of(alert), now.as_second() + time_to_confirm(view, alert))).collect_map();
         ledger
     }
 
@@ -400,6 +403,17 @@ impl AlertLedger {
         self.errors.retain(|name, _| exists(name));
         self.alerts.iter_mut().for_each(|alert| alert.told.retain(|name| exists(name)));
     }
+}
+
+/// Returns how many seconds a new leader has to find the symptom of an inherited alert. One reading shows whether a disk
+/// is still nearly full, as it often is not after the reboot of the only server.
+fn time_to_confirm(view: &View, alert: &Alert) -> i64 {
+    if alert.name != AlertRule::NODE_DISK_FILLING.name || alert.severity != AlertSeverity::Critical {
+        return grace_after_election(&alert.name);
+    }
+
+    let reading = view.objects(&NODES, None).count() / DISKS_READ_PER_SECOND;
+    i64::try_from(reading).map_or(MEASURING, |seconds| MEASURING.min(KEEP_FIRING + seconds))
 }
 
 fn grace_after_election(name: &str) -> i64 {

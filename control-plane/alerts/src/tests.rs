@@ -481,6 +481,22 @@ fn a_new_leader_keeps_the_fix_of_an_alert_only_if_it_has_yet_to_measure_the_symp
 }
 
 #[test]
+fn a_new_leader_waits_longer_for_the_forecast_of_a_disk_than_for_its_free_space() {
+    let view = view(Vec::new());
+    let subject = copepod_diagnosis::FindingSubject::of(&node("n1", "True"));
+
+    for (severity, n_left) in [(AlertSeverity::Critical, 0), (AlertSeverity::Warning, 1)] {
+        let mut night = Night::default();
+        let rule = AlertRule { severity, ..AlertRule::NODE_DISK_FILLING };
+        night.ledger.observe(&view, &[Symptom::new(rule, subject.clone(), "it is full".to_owned(), "")], at(0));
+        night.elect();
+        night.pass(60, &view);
+
+        assert_eq!(night.ledger.alerts.len(), n_left, "{severity:?}");
+    }
+}
+
+#[test]
 fn hints_name_the_step_without_which_their_command_would_fail() {
     let mut failed = with_condition("BackedUp", "False", "", "S3 responded 403");
     failed["spec"] = json!({"destination": "s3://private/prod"});
