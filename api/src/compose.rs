@@ -12,6 +12,7 @@ pub mod published_ports;
 pub mod tasks;
 pub mod tracked_files;
 
+use k8s_openapi::api::core::v1::{Container, Pod};
 use serde_json::Value;
 
 use crate::persistent_volumes::WrittenVolume;
@@ -89,6 +90,12 @@ pub const LITERALS_ANNOTATION: &str = "compose.copepod.io/literals";
 
 /// After a project's name: the ConfigMap that records, by `SERVICE.PATH`, which node has a path with data.
 pub const HOST_PATHS_SUFFIX: &str = ".host-paths";
+
+/// Returns whether a container gets the check of `pod::site_check`. No `healthcheck` converts to a TCP probe.
+pub fn has_site_check(pod: &Pod, container: &Container) -> bool {
+    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL))
+        && container.readiness_probe.as_ref().is_some_and(|probe| probe.tcp_socket.is_some())
+}
 
 /// The pod template of a workload, also of a CronJob.
 pub fn pod_template(workload: &Value) -> &Value {

@@ -4,22 +4,15 @@
 //! pod's agent also requests the site's path, until that has passed once (`node-agent/pods/src/site_check.rs`). The
 //! check is not in the pod template, where adding it would restart every site.
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::status;
-use crate::compose::SERVICE_LABEL;
 
 /// The annotation of a pod that is to replace ready pods with a new template, other than in a rollback.
 pub const TAKEOVER_ANNOTATION: &str = "compose.copepod.io/takeover";
 
 /// Followed by the name of a container: a condition that is `False` while the check fails, and `True` once it has passed.
 pub(super) const CONDITION_PREFIX: &str = "site.copepod.io/";
-
-/// Returns whether a container is checked. No `healthcheck` converts to a TCP probe.
-pub fn applies(pod: &Pod, container: &Container) -> bool {
-    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVICE_LABEL))
-        && container.readiness_probe.as_ref().is_some_and(|probe| probe.tcp_socket.is_some())
-}
 
 pub fn is_takeover(pod: &Pod) -> bool {
     pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(TAKEOVER_ANNOTATION))

@@ -2,7 +2,10 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use copepod_api::{Timestamp, compose::VOLUME_NOT_UPDATED, pod::site_check};
+use copepod_api::{
+    Timestamp,
+    compose::{VOLUME_NOT_UPDATED, has_site_check},
+};
 use copepod_base::task;
 use copepod_host::{cgroup_parent, container_id, eviction, pod_ref};
 use copepod_pods::{
@@ -259,7 +262,7 @@ impl PodWorker {
         // A container that an agent of 0.5.0 has started is ready without having passed.
         let seen = self.seen(&container);
         let is_untested = kind == ProbeKind::Readiness && seen.site_check != SiteCheck::Passed && !seen.ready(&wanted);
-        let site_pod = (is_untested && site_check::applies(&self.pod, &wanted)).then(|| self.pod.clone());
+        let site_pod = (is_untested && has_site_check(&self.pod, &wanted)).then(|| self.pod.clone());
 
         self.carry_out(key, async move {
             let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);

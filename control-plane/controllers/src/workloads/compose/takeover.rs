@@ -5,10 +5,10 @@
 
 use copepod_api::{
     Object,
-    compose::{PROJECT_LABEL, SERVICE_LABEL},
+    compose::{PROJECT_LABEL, SERVICE_LABEL, has_site_check},
     json::set_field,
     k8s_openapi::api::core::v1::Pod,
-    pod::site_check::{self, TAKEOVER_ANNOTATION},
+    pod::site_check::TAKEOVER_ANNOTATION,
     releases::{ReleaseCause, ReleasePhase},
     resource::PODS,
     rollouts::REVISION,
@@ -50,7 +50,7 @@ fn is_serving(pod: &Object) -> bool {
 
 fn mark(view: &View, workload: &Object, is_earlier_template: bool, pod: &mut Value) {
     let Ok(typed) = Pod::deserialize(&*pod) else { return };
-    let is_checked = typed.spec.iter().flat_map(|spec| &spec.containers).any(|it| site_check::applies(&typed, it));
+    let is_checked = typed.spec.iter().flat_map(|spec| &spec.containers).any(|it| has_site_check(&typed, it));
 
     if is_checked && !is_rollback(view, workload, is_earlier_template) {
         set_field(pod, ["metadata", "annotations", TAKEOVER_ANNOTATION], json!("true"));

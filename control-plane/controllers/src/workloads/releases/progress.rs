@@ -302,10 +302,10 @@ impl<'a> Workload<'a> {
         let spec = &self.object.value()["spec"];
         if verdict.has_failed()
             && spec["paused"] != true
-            && let Some(delay) = WorkloadDelay::of(self.object, self.now).filter(|it| it.outlook == verdict.outlook)
+            && WorkloadDelay::of(self.object, self.now).is_some_and(|it| it.outlook == verdict.outlook)
         {
             let failure = workloads::rollout_failure(self.object);
-            let why = self.replica_set().and_then(|set| set.meta.annotations.get(FAILURE)).unwrap_or(&delay.why);
+            let why = self.replica_set().and_then(|set| set.meta.annotations.get(FAILURE)).unwrap_or(&verdict.reason);
             let deadline = spec["progressDeadlineSeconds"].as_i64().and_then(|seconds| seconds.try_into().ok());
             if is_guarded
                 && matches!(failure, Some(RolloutFailure::TimedOut(_)))

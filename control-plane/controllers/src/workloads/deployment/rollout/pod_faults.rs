@@ -8,6 +8,7 @@ use copepod_api::{
     k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Node, Pod},
     pod::{
         obstacles::StartObstacle,
+        site_check::SiteCheckFailure,
         status::{self, waiting},
     },
     resource::PODS,
@@ -105,9 +106,11 @@ impl PodInspection<'_> {
             let unready = || {
                 let started = time::timestamp(&container.state.as_ref()?.running.as_ref()?.started_at);
                 let seconds = self.max_unready.filter(|_| !container.ready && !is_init)?;
+                let site = SiteCheckFailure::of(&pod).filter(|failure| failure.container == container.name);
+                let why = site.map(|failure| format!(" ({})", short(Some(failure.message)))).unwrap_or_default();
                 Some((
                     time::after(started.max(changed)?.max(self.outage.until.unwrap_or(Timestamp::MIN)), seconds.into()),
-                    format!("was not ready for {seconds} s"),
+                    format!("was not ready for {seconds} s{why}"),
                 ))
             };
             let stuck =
