@@ -68,9 +68,6 @@ pub struct ChangeOutcome {
     pub variables: Vec<String>,
     /// The running services that keep an old value.
     pub unreached: Vec<String>,
-    /// The services that get a new value only with their next build.
-    #[serde(skip)]
-    pub unbuilt: Vec<String>,
     /// For a dry run, the workloads that would be down, as a forecast lists them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub downtime: Vec<ObjectPlace>,
@@ -179,7 +176,7 @@ async fn roll_back(
     {
         downtime = forecast.downtime;
     }
-    Ok(ChangeOutcome { response, warnings, variables, unreached: Vec::new(), unbuilt: Vec::new(), downtime })
+    Ok(ChangeOutcome { response, warnings, variables, unreached: Vec::new(), downtime })
 }
 
 async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResult<ChangeOutcome> {
@@ -209,14 +206,7 @@ async fn submit(client: &Client, plan: DeployPlan, mode: ChangeMode) -> CliResul
 
     let report = plan.variables;
     warnings.extend(report.warnings);
-    Ok(ChangeOutcome {
-        response,
-        warnings,
-        variables: report.changes,
-        unreached: report.unreached,
-        unbuilt: report.unbuilt,
-        downtime,
-    })
+    Ok(ChangeOutcome { response, warnings, variables: report.changes, unreached: report.unreached, downtime })
 }
 
 #[cfg(test)]

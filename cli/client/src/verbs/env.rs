@@ -203,12 +203,6 @@ async fn change(client: &Client, namespace: &str, args: &EnvChangeArgs, edit: &V
         return Err(CliError::new(format!("the change does not reach {}", outcome.unreached.join(", ")))
             .hint("the warnings above say what to do for each service"));
     }
-
-    // With `--no-wait`, success means only that the change is stored.
-    if !outcome.unbuilt.is_empty() && !args.no_wait {
-        return Err(CliError::new(format!("the change reaches {} only with a new image", outcome.unbuilt.join(", ")))
-            .hint("run `copepod apply --build`; in a script that does so next, pass --no-wait to this command"));
-    }
     Ok(())
 }
 

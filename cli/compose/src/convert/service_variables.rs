@@ -28,8 +28,6 @@ pub struct ServiceVariables {
     pub env_files: Vec<String>,
     /// The variables that the service's `build` uses, whether or not images are built now.
     pub build_variables: BTreeSet<String>,
-    /// The values that those variables give to the settings of `build`.
-    pub build_values: BTreeMap<SettingPlace, Option<String>>,
     /// The variables of the build's secrets, which the builder reads from the shell.
     pub build_secrets: BTreeSet<String>,
 }
@@ -68,9 +66,7 @@ pub fn service_variables(
         let mut variables = ServiceVariables::default();
         variables.add_env_files(service, &project.directory, host)?;
         variables.add_definitions(service, &model.root, host);
-        if let Some(build) = service.peek("build") {
-            variables.add_build(build, host);
-        }
+        variables.build_variables = service.peek("build").map_or_else(BTreeSet::new, build_variables);
         variables.build_secrets = build_secrets(service, &model.root);
 
         for setting in service.children() {
@@ -133,6 +129,17 @@ fn indirect_references(
     Ok(indirect)
 }
 
+/// Returns the variables that a `build` refers to, and those that it passes on as arguments without a value.
+fn build_variables(build: &YamlNode) -> BTreeSet<String> {
+    let mut variables = ServiceVariables::default();
+    variables.add_references("build", build);
+    let referenced = variables.settings.into_values().flat_map(|setting| setting.references.into_keys());
+
+    let arguments = build.peek("args").into_iter().flat_map(YamlNode::children);
+    let passed_on = arguments.filter(|argument| argument.is_null()).map(|argument| argument.key.to_string());
+    referenced.chain(passed_on).collect()
+}
+
 fn build_secrets(service: &YamlNode, root: &YamlNode) -> BTreeSet<String> {
     let variable_of = |item: &YamlNode| {
         let name = item.peek("source").unwrap_or(item).text().ok()?;
@@ -187,23 +194,6 @@ impl ServiceVariables {
                 ResolvedSetting::of(entry)
             };
             self.settings.insert(SettingPlace::Environment(entry.key.to_string()), setting);
-        }
-    }
-
-    /// Adds the variables that a `build` refers to, and those that it passes on as arguments without a value.
-    fn add_build(&mut self, build: &YamlNode, host: &dyn ComposeHost) {
-        let mut own = ServiceVariables::default();
-        own.add_references("build", build);
-
-        let arguments = build.peek("args").into_iter().flat_map(YamlNode::children);
-        for argument in arguments.filter(|argument| argument.is_null()) {
-            let setting = ResolvedSetting::of_variable(&argument.key, argument, host);
-            own.settings.insert(SettingPlace::Other(format!("build.args.{}", argument.key)), setting);
-        }
-
-        for (place, setting) in own.settings {
-            self.build_variables.extend(setting.references.into_keys());
-            self.build_values.insert(place, setting.value);
         }
     }
 

@@ -39,8 +39,6 @@ pub struct VariableJudgement {
     pub unused: BTreeSet<String>,
     /// The variables that builds use.
     pub of_builds: BTreeSet<String>,
-    /// The services whose build gets other values, while the name of their image stays the same.
-    pub outdated_builds: BTreeSet<String>,
     /// The variables that build secrets use.
     pub of_build_secrets: BTreeSet<String>,
 }
@@ -74,10 +72,6 @@ pub fn judge(
         let changes = changes(&old, new);
         if !changes.is_empty() && !running.is_empty() {
             judgement.changes.insert(service.clone(), changes);
-        }
-
-        if running.released.get(service).is_some_and(|released| outdates_build(released, new)) {
-            judgement.outdated_builds.insert(service.clone());
         }
 
         let mut fallbacks = changed_references(&old, new);
@@ -222,10 +216,6 @@ fn changes(old: &ServiceVariables, new: &ServiceVariables) -> BTreeMap<String, V
         }
     }
     changes
-}
-
-fn outdates_build(old: &ServiceVariables, new: &ServiceVariables) -> bool {
-    old.build_values != new.build_values && value_at(old, &SettingPlace::Image) == value_at(new, &SettingPlace::Image)
 }
 
 fn compare(old: Option<&str>, new: Option<&str>) -> Option<VariableChange> {

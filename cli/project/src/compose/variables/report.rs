@@ -22,8 +22,6 @@ pub struct VariableReport {
     pub warnings: Vec<String>,
     /// The running services that keep the old value of an edited variable. A warning explains each.
     pub unreached: Vec<String>,
-    /// The services that an edit reaches only with their next build.
-    pub unbuilt: Vec<String>,
     /// Notes and warnings about this machine's shell, which are printed before any build.
     pub local_inputs: Vec<String>,
     judgement: VariableJudgement,
@@ -74,7 +72,6 @@ impl VariableReport {
         judgement.unused.retain(|name| edited.contains_key(name) && !(has_effect && read.used.contains(name)));
 
         let mut report = VariableReport::of(judgement);
-        report.unbuilt = report.judgement.outdated_builds.iter().cloned().collect();
         for name in edited.keys().filter(|name| report.judgement.of_builds.contains(*name)) {
             report
                 .warnings
@@ -113,7 +110,6 @@ impl VariableReport {
         self.changes.extend(other.changes);
         self.warnings.extend(other.warnings);
         self.unreached.extend(other.unreached);
-        self.unbuilt.extend(other.unbuilt);
         self.local_inputs.extend(other.local_inputs);
         self.judgement.changes.extend(other.judgement.changes);
     }

@@ -28,8 +28,6 @@ struct TeamProject {
     file_warnings: Vec<String>,
     /// What the last release has announced as coming from its machine alone.
     local_inputs: String,
-    /// The services that the last release reaches only with their next build.
-    unbuilt: Vec<String>,
     builds: bool,
 }
 
@@ -41,7 +39,6 @@ impl TeamProject {
             objects: Vec::new(),
             file_warnings: Vec::new(),
             local_inputs: String::new(),
-            unbuilt: Vec::new(),
             builds: false,
         }
     }
@@ -118,7 +115,6 @@ impl TeamProject {
 
         self.file_warnings = converted.warnings.iter().map(ToString::to_string).collect();
         self.local_inputs = report.local_inputs.join("\n");
-        self.unbuilt = report.unbuilt;
         self.objects = converted.objects.into_iter().map(|it| it.object).collect();
         self.objects.extend(input.stored.variables.to_secrets("shop"));
         self.stored.variables = StoredVariables::from_objects("shop", &self.objects).unwrap();
@@ -276,29 +272,6 @@ fn a_changed_build_argument_needs_a_build() {
 
         let printed = team.env("API_URL=two").unwrap();
         assert_eq!(printed, "a build uses API_URL, so its image changes only with `copepod apply --build`");
-    }
-}
-
-#[test]
-fn an_edit_is_incomplete_only_if_it_changes_what_a_running_image_was_built_with() {
-    for (web, dot_env, edit, is_unbuilt) in [
-        ("build: {context: ., args: {A: '${URL}'}}", "URL=one", "URL=two", true),
-        ("build: {context: ., args: {A: '${URL}'}}", "URL=one", "URL=one", false),
-        ("build: {context: ., args: {A: '${URL}'}}", "URL=one", "OTHER=two", false),
-        ("build: {context: ., args: {A: '${URL:-one}'}}", "", "URL=one", false),
-        ("build: {context: ., args: {A: '${URL:-one}'}}", "", "URL=two", true),
-        ("build: {context: ., args: [URL]}", "", "URL=two", true),
-        ("build: {context: ., args: [URL]}", "URL=one", "URL=one", false),
-        ("build: {context: ., args: [URL]}, environment: [URL]", "URL=one", "URL=two", true),
-        ("build: {context: ., args: [TAG]}, image: 'web:${TAG}'", "TAG=1", "TAG=2", false),
-    ] {
-        let mut team = TeamProject::new();
-        team.builds = true;
-        team.apply(&format!("web: {{{web}}}, db: {{image: db}}"), &[(".env", dot_env)]).unwrap();
-        team.builds = false;
-
-        team.env(edit).unwrap();
-        assert_eq!(team.unbuilt, Vec::from_iter(is_unbuilt.then_some("web")), "{web}, {dot_env}, {edit}");
     }
 }
 
