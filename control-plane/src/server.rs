@@ -15,7 +15,7 @@ use copepod_membership::{
     server_identity::{self, ServerIdentity},
 };
 use copepod_monitoring::alerting::LastQuorum;
-use copepod_replica::{OpenError, RaftHalt, RaftMember, Replica, ReplicaConfig, TxnObserver};
+use copepod_replica::{OpenError, RaftHalt, RaftMember, Replica, ReplicaConfig, ReplicaStart, TxnObserver};
 use copepod_rpc::PeerConnections;
 use copepod_store::{ClusterStore, WatchEvent};
 use tokio_util::sync::CancellationToken;
@@ -74,7 +74,8 @@ pub async fn run_and_notify(
     let (name, address, kubeconfig) =
         (config.member.name.clone(), config.member.advertise.clone(), config.member.data_dir.join("admin.kubeconfig"));
     let authority = LiveAuthority::open(&keys, ServerNames { name, address, names, kubeconfig })?;
-    match authority.write_kubeconfig(Timestamp::now()) {
+    let is_founding = matches!(identity.replica_start(), ReplicaStart::Found);
+    match authority.write_kubeconfig_at_start(is_founding, Timestamp::now()) {
         // A full disk must not keep the server from starting.
         Err(error @ MembershipError::Disk(_)) if authority.server.kubeconfig.exists() => {
             tracing::warn!(%error, "failed to replace admin.kubeconfig; the former one stays");

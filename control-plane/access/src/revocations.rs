@@ -1,8 +1,9 @@
 //! Revocations: the users, public keys and `admin.kubeconfig` files that are denied, and the former keys of nodes.
 //!
 //! A wrong clock can misdate both a Revocation and a certificate, so times cannot tell which came first. The certificate
-//! of an `admin.kubeconfig` therefore lists the Revocations that it follows, and any other one denies it. Version 0.5.0
-//! listed only those from the future, so a certificate without [`COMPLETE_LIST`] is also judged by its start.
+//! of an `admin.kubeconfig` therefore lists the Revocations that it follows, and any other one denies it. A joining server
+//! knows none yet, and version 0.5.0 listed only those from the future. So a certificate without [`COMPLETE_LIST`] is also
+//! judged by its start.
 
 use std::{collections::BTreeMap, sync::Arc};
 

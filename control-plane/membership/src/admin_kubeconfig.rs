@@ -23,9 +23,16 @@ pub fn write_after_restore(
     view: &View,
 ) -> Result<(), MembershipError> {
     let now = Timestamp::now();
-    let revocations = revocations_to_follow(view);
+    let revocations = all_revocations(view);
     let text = admin_kubeconfig(address, &keys.authority_state()?.signer()?, now, &revocations)?;
     write_private_file(&data_dir.join("admin.kubeconfig"), text.as_bytes())
+}
+
+/// Returns the list for a certificate that is newer than exactly the Revocations in this view.
+pub(crate) fn all_revocations(view: &View) -> Vec<String> {
+    let mut revocations = revocations_to_follow(view);
+    revocations.push(COMPLETE_LIST.to_owned());
+    revocations
 }
 
 pub(crate) fn admin_kubeconfig(
@@ -34,12 +41,7 @@ pub(crate) fn admin_kubeconfig(
     now: Timestamp,
     after_revocations: &[String],
 ) -> Result<String, MembershipError> {
-    let mut followed = after_revocations.to_vec();
-    if !followed.iter().any(|entry| entry == COMPLETE_LIST) {
-        followed.push(COMPLETE_LIST.to_owned());
-    }
-
-    let issued = authority.issue_client_after(&followed, "admin", MASTERS_GROUP, now, ADMIN_VALIDITY)?;
+    let issued = authority.issue_client_after(after_revocations, "admin", MASTERS_GROUP, now, ADMIN_VALIDITY)?;
     let url = format!("https://{address}");
     Ok(copepod_identity::kubeconfig(
         "copepod",
@@ -54,7 +56,7 @@ pub(crate) fn admin_kubeconfig(
 mod tests {
     use copepod_api::{EncodedObject, Key, Object, Revision, time::rfc3339};
     use copepod_apiserver::{REVOCATIONS, revocation_of};
-    use copepod_identity::{kubeconfig, user_of_kubeconfig};
+    use copepod_identity::user_of_kubeconfig;
     use serde_json::json;
 
     use super::*;
@@ -78,7 +80,7 @@ mod tests {
         let both = view_with(&["first", "second"], now);
 
         for date in [now - MONTH, now, now + MONTH] {
-            let text = admin_kubeconfig("s:6443", &authority, date, &revocations_to_follow(&first)).unwrap();
+            let text = admin_kubeconfig("s:6443", &authority, date, &all_revocations(&first)).unwrap();
             let admin = user_of_kubeconfig(&text).unwrap();
             assert_eq!(revocation_of(&first, &admin), None, "{date}");
             assert_eq!(revocation_of(&both, &admin).as_deref(), Some("second"), "{date}");
@@ -86,11 +88,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_previous_release_stays_valid_after_an_older_revocation() {
+    fn the_file_of_a_joining_server_is_valid_after_an_older_revocation() {
         let now = Timestamp::now();
         let authority = CertificateAuthority::create(now).unwrap();
-        let issued = authority.issue_client("admin", MASTERS_GROUP, now, MONTH).unwrap();
-        let text = kubeconfig("c", "https://s", "", &issued.certificate_pem, &issued.key_pem);
+        let text = admin_kubeconfig("s:6443", &authority, now, &[]).unwrap();
         let admin = user_of_kubeconfig(&text).unwrap();
 
         assert_eq!(revocation_of(&view_with(&["old"], now - MONTH), &admin), None);

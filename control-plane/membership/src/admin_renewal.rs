@@ -4,12 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use copepod_api::{Timestamp, time};
-use copepod_apiserver::{REVOCATIONS, revocation_of, revocations_to_follow};
+use copepod_apiserver::{REVOCATIONS, revocation_of};
 use copepod_identity::BACKDATED_BY;
 use copepod_store::ClusterStore;
 use futures::future::BoxFuture;
 
-use crate::{clocks, live_authority::LiveAuthority};
+use crate::{admin_kubeconfig::all_revocations, clocks, live_authority::LiveAuthority};
 
 /// Certificates state their times in seconds, so a new one differs from a revoked one only after this time.
 const RETRY: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub fn run(store: Arc<dyn ClusterStore>, authority: Arc<LiveAuthority>) -> BoxFu
             tokio::time::sleep(RETRY).await;
             // A backdated certificate would count as older than the revocation.
             let now = Timestamp::now();
-            match authority.write_kubeconfig_after(&revocations_to_follow(&store.view()), now + BACKDATED_BY) {
+            match authority.write_kubeconfig_after(&all_revocations(&store.view()), now + BACKDATED_BY) {
                 Ok(()) if is_revoked => tracing::info!("admin.kubeconfig was revoked; wrote a new one"),
                 Ok(()) => tracing::info!("admin.kubeconfig was not valid yet by this clock; wrote a new one"),
                 Err(error) => tracing::warn!(%error, "failed to replace admin.kubeconfig; retrying"),

@@ -10,7 +10,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use copepod_api::{Timestamp, User};
-use copepod_apiserver::ClientIssuers;
+use copepod_apiserver::{COMPLETE_LIST, ClientIssuers};
 use copepod_base::lock;
 use copepod_identity::{
     BACKDATED_BY, CERTIFICATE_ISSUED_AFTER, CERTIFICATE_NOT_BEFORE, CertificateAuthority, IdentityError,
@@ -101,8 +101,17 @@ impl LiveAuthority {
         Timestamp::from_second(self.administrator()?.extra.get(CERTIFICATE_NOT_BEFORE)?.first()?.parse().ok()?).ok()
     }
 
+    /// Writes the file when the server starts. A server that founds a cluster knows that it has no Revocations.
+    pub fn write_kubeconfig_at_start(&self, is_founding: bool, now: Timestamp) -> Result<(), MembershipError> {
+        // A restore has written a file that follows its own Revocation.
+        if is_founding && self.administrator().is_none() {
+            return self.write_kubeconfig_after(&[COMPLETE_LIST.to_owned()], now);
+        }
+        self.write_kubeconfig(now)
+    }
+
     /// Writes a file that follows the same Revocations as the one that it replaces.
-    pub fn write_kubeconfig(&self, now: Timestamp) -> Result<(), MembershipError> {
+    fn write_kubeconfig(&self, now: Timestamp) -> Result<(), MembershipError> {
         let after = self.administrator().and_then(|user| user.extra.get(CERTIFICATE_ISSUED_AFTER).cloned());
         self.write_kubeconfig_after(&after.iter().flatten().map(ToString::to_string).collect::<Vec<_>>(), now)
     }
