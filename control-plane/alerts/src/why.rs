@@ -76,7 +76,9 @@ impl<'a> WhyQuestion<'a> {
             let guesses = if found.iter().any(is_sufficient) { Vec::new() } else { site.coincidences(self) };
             add_new(&mut findings, found.into_iter().map(|it| it.finding).chain(guesses));
         }
-        add_new(&mut findings, own);
+
+        // Beside a failure, a general remark would be taken for its cause.
+        add_new(&mut findings, own.filter(|it| sites.is_empty() || it.cause != Cause::Remark));
 
         for site in unexplained {
             let logs = site.logs(&findings);

@@ -322,7 +322,7 @@ fn awaits_dependencies(pod: &Object) -> bool {
 }
 
 fn node_of<'a>(view: &'a View, pod: &Object) -> Option<&'a Object> {
-    Some(view.object(&Key::new(NODES, "", pod.node.clone()?))?)
+    view.object(&Key::new(NODES, "", pod.node.clone()?)).map(|node| &**node)
 }
 
 fn claims<'a>(view: &'a View, pod: &'a Object) -> impl Iterator<Item = &'a Object> {
