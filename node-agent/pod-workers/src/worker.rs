@@ -20,7 +20,7 @@ use std::{
 use copepod_api::{
     Timestamp,
     compose::tasks,
-    pod::{resource_requests::ResourceAmounts, site_check, volumes},
+    pod::{resource_requests::ResourceAmounts, volumes},
 };
 use copepod_assignments::NodeViewReader;
 use copepod_base::task;
@@ -179,9 +179,9 @@ impl PodWorker {
         )
         .await;
         self.observed = supervision::with_orders(recovered, &self.observed);
-        for name in previous_status.iter().flat_map(site_check::passed) {
-            if let Some(seen) = self.observed.containers.get_mut(name) {
-                seen.site_check = SiteCheck::Passed;
+        if let Some(status) = &previous_status {
+            for (name, seen) in &mut self.observed.containers {
+                seen.site_check = SiteCheck::recovered(status, name, Timestamp::now());
             }
         }
         self.observed.previous_status = previous_status.map(Box::new);

@@ -12,7 +12,7 @@ use copepod_api::{
     pod::site_check,
     time::{SignedDuration, Timestamp},
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use crate::time::later;
 
@@ -25,7 +25,7 @@ const OLD_FAILURE_MIN: SignedDuration = SignedDuration::from_secs(5);
 /// The same once an old pod has been seen to work. It outlasts a restart of that pod or of its database.
 const OLD_OUTAGE_MIN: SignedDuration = SignedDuration::from_secs(60);
 
-/// The state of a container's check. It lasts across restarts of the container.
+/// The state of a container's check. It lasts across restarts of the container, the agent and the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SiteCheck {
     #[default]
@@ -42,24 +42,51 @@ pub enum SiteCheck {
 /// What one round of requests has shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SiteComparison {
-    /// The site has no other pod, or no route.
+    /// The site has no route, or no other ready pod while this one is not held.
     Alone,
     Works,
     Fails {
         /// The request, and the response or its absence.
         what: String,
         old_pod_works: bool,
+        /// When the requests to the old pods were sent.
+        old_asked_at: Timestamp,
     },
 }
 
 impl SiteCheck {
+    /// Returns the state of a container according to the last status that an earlier agent has reported.
+    pub fn recovered(status: &PodStatus, container: &str, now: Timestamp) -> SiteCheck {
+        if site_check::passed(status).any(|name| name == container) {
+            return SiteCheck::Passed;
+        }
+
+        let type_ = site_check::condition_type(container);
+        match status.conditions.iter().flatten().find(|condition| condition.type_ == type_) {
+            // A failure lasts only for seconds unless an old pod has worked.
+            Some(failure) => SiteCheck::Failing {
+                message: failure.message.clone().unwrap_or_default(),
+                since: now,
+                has_old_pod_worked: true,
+            },
+            None => SiteCheck::Untried,
+        }
+    }
+
+    /// Returns whether the check continues even if no old pod is ready, because one may only be restarting.
+    pub fn is_held(&self, pod: &Pod) -> bool {
+        site_check::is_takeover(pod) && matches!(self, SiteCheck::Failing { has_old_pod_worked: true, .. })
+    }
+
     /// Returns the state after a comparison, for a container that has been running since `started`.
     pub fn after(&self, comparison: SiteComparison, pod: &Pod, started: Timestamp, now: Timestamp) -> SiteCheck {
-        let SiteComparison::Fails { what, old_pod_works } = comparison else { return SiteCheck::Passed };
+        let SiteComparison::Fails { what, old_pod_works, old_asked_at } = comparison else { return SiteCheck::Passed };
 
         let (since, has_old_pod_worked) = match self {
-            SiteCheck::Failing { since, has_old_pod_worked, .. } if !old_pod_works => (*since, *has_old_pod_worked),
-            _ => (now, old_pod_works),
+            _ if old_pod_works => (now, true),
+            // After a reboot, the old pods start at about the same time as this container.
+            SiteCheck::Failing { since, has_old_pod_worked, .. } => (started.max(*since), *has_old_pod_worked),
+            SiteCheck::Untried | SiteCheck::Passed => (old_asked_at, false),
         };
         let waits = if site_check::is_takeover(pod) {
             now < later(since, if has_old_pod_worked { OLD_OUTAGE_MIN } else { OLD_FAILURE_MIN })
@@ -85,15 +112,25 @@ mod tests {
 
     use super::*;
 
+    fn pod(is_takeover: bool) -> Pod {
+        let annotations = is_takeover.then(|| json!({site_check::TAKEOVER_ANNOTATION: "true"}));
+        serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap()
+    }
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn fails(old_pod_works: bool, second: i64) -> SiteComparison {
+        SiteComparison::Fails { what: String::new(), old_pod_works, old_asked_at: at(second) }
+    }
+
     /// Returns the second at which a pod that always fails becomes ready, within an hour.
     fn ready_at(is_takeover: bool, old_pod_works: impl Fn(i64) -> bool) -> Option<i64> {
-        let annotations = is_takeover.then(|| json!({site_check::TAKEOVER_ANNOTATION: "true"}));
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-
+        let pod = pod(is_takeover);
         let mut check = SiteCheck::Untried;
         (0..3600).find(|second| {
-            let comparison = SiteComparison::Fails { what: String::new(), old_pod_works: old_pod_works(*second) };
-            check = check.after(comparison, &pod, Timestamp::UNIX_EPOCH, Timestamp::from_second(*second).unwrap());
+            check = check.after(fails(old_pod_works(*second), *second), &pod, at(0), at(*second));
             check == SiteCheck::Passed
         })
     }
@@ -109,6 +146,27 @@ mod tests {
     fn a_failing_release_replaces_pods_that_fail_too() {
         assert_eq!(ready_at(true, |_| false), Some(5));
         assert_eq!(ready_at(true, |second| second <= 100), Some(160));
+    }
+
+    #[test]
+    fn old_pods_that_time_out_are_not_asked_twice() {
+        assert_eq!(SiteCheck::Untried.after(fails(false, 30), &pod(true), at(0), at(60)), SiteCheck::Passed);
+    }
+
+    #[test]
+    fn a_failing_release_stays_held_while_the_old_pods_start_after_a_reboot() {
+        let condition = |name, status| json!({"type": site_check::condition_type(name), "status": status});
+        let status = json!({"conditions": [condition("web", "False"), condition("admin", "True")]});
+        let status: PodStatus = serde_json::from_value(status).unwrap();
+        assert_eq!(SiteCheck::recovered(&status, "admin", at(0)), SiteCheck::Passed);
+        assert_eq!(SiteCheck::recovered(&status, "other", at(0)), SiteCheck::Untried);
+
+        let check = SiteCheck::recovered(&status, "web", at(0));
+        assert!(check.is_held(&pod(true)) && !check.is_held(&pod(false)));
+
+        let after = |second| check.after(fails(false, second), &pod(true), at(100), at(second));
+        assert!(after(159).is_held(&pod(true)));
+        assert_eq!(after(160), SiteCheck::Passed);
     }
 
     #[test]

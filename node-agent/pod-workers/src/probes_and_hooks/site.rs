@@ -1,13 +1,14 @@
 //! Requests a site's path from a new pod, and if that fails, from the site's other pods.
 //!
-//! `copepod_pods::site_check` decides what the result means. Redirects are not followed, and no body is read.
+//! `copepod_pods::site_check` decides what the result means. Redirects are not followed.
 
 mod target;
 
 use std::{net::IpAddr, time::Duration};
 
+use copepod_api::{Timestamp, pod::site_check::is_takeover};
 use copepod_interfaces::ClusterNetworkState;
-use copepod_pods::site_check::SiteComparison;
+use copepod_pods::site_check::{SiteCheck, SiteComparison};
 use copepod_routes::BackendProtocol;
 use copepod_transport::{Stream, tls::ServerTrust};
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -27,33 +28,47 @@ use crate::secret_masks::mask_output;
 /// A front page may do real work, unlike a health endpoint.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same when a release depends on the result, where a slow page must not count as a failing one. A new and an old pod
+/// that both time out take less than the 90 s after which a release is rolled back.
+const TAKEOVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How many of the site's other pods are asked.
 const OLD_PODS_MAX: usize = 8;
 
-pub async fn compare(of: &RunningContainer<'_>, pod: &Pod, cluster: &ClusterNetworkState) -> SiteComparison {
+pub async fn compare(
+    of: &RunningContainer<'_>,
+    pod: &Pod,
+    state: &SiteCheck,
+    cluster: &ClusterNetworkState,
+) -> SiteComparison {
     let probe = of.wanted.readiness_probe.as_ref().and_then(|probe| probe.tcp_socket.as_ref());
     let port = probe.and_then(|probe| port(of.wanted, &probe.port).ok());
     let Some(site) = port.and_then(|port| SiteTarget::find(cluster, pod, port)) else { return SiteComparison::Alone };
 
     let own: Vec<IpAddr> = of.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
     let others: Vec<IpAddr> = site.ready_addresses(cluster).filter(|it| !own.contains(it)).take(OLD_PODS_MAX).collect();
-    let Some(address) = own.first().filter(|_| !others.is_empty()) else { return SiteComparison::Alone };
+    let Some(address) = own.first().filter(|_| !others.is_empty() || state.is_held(pod)) else {
+        return SiteComparison::Alone;
+    };
 
-    let Err(failure) = check(&site, *address).await else { return SiteComparison::Works };
-    let responses: FuturesUnordered<_> = others.into_iter().map(|other| check(&site, other)).collect();
+    let timeout = if is_takeover(pod) { TAKEOVER_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    let Err(failure) = check(&site, *address, timeout).await else { return SiteComparison::Works };
+
+    let old_asked_at = Timestamp::now();
+    let responses: FuturesUnordered<_> = others.into_iter().map(|other| check(&site, other, timeout)).collect();
     let old_pod_works = responses.any(|response| std::future::ready(response.is_ok())).await;
 
     let what = format!("GET {}{} {failure}", site.host, site.path);
-    SiteComparison::Fails { what: shortened(&mask_output(of.node, of.pod, &what)), old_pod_works }
+    SiteComparison::Fails { what: shortened(&mask_output(of.node, of.pod, &what)), old_pod_works, old_asked_at }
 }
 
 /// The error follows the request in a sentence.
-async fn check(site: &SiteTarget, address: IpAddr) -> Result<(), String> {
-    match tokio::time::timeout(RESPONSE_TIMEOUT, request_status(site, address)).await {
+async fn check(site: &SiteTarget, address: IpAddr, timeout: Duration) -> Result<(), String> {
+    match tokio::time::timeout(timeout, request_status(site, address)).await {
         Ok(Ok(status)) if status < StatusCode::INTERNAL_SERVER_ERROR.as_u16() => Ok(()),
         Ok(Ok(status)) => Err(format!("returned status {status}")),
         Ok(Err(error)) => Err(format!("failed ({error})")),
-        Err(_) => Err(format!("got no response within {} s", RESPONSE_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("got no response within {} s", timeout.as_secs())),
     }
 }
 
@@ -127,7 +142,8 @@ mod tests {
             serve(|_, path| format!("HTTP/1.1 {} Any\r\nLocation: /500\r\n\r\n", &path[1..])).await;
 
         for (status, passes) in [(200, true), (302, true), (404, true), (499, true), (500, false), (502, false)] {
-            let result = check(&site(port, BackendProtocol::Http1, &format!("/{status}")), LOCALHOST).await;
+            let result =
+                check(&site(port, BackendProtocol::Http1, &format!("/{status}")), LOCALHOST, RESPONSE_TIMEOUT).await;
             assert_eq!(result, if passes { Ok(()) } else { Err(format!("returned status {status}")) });
 
             let request = requests.recv().await.unwrap();
@@ -147,6 +163,6 @@ mod tests {
             }
         });
 
-        assert_eq!(check(&site, LOCALHOST).await, Err("returned status 503".to_owned()));
+        assert_eq!(check(&site, LOCALHOST, RESPONSE_TIMEOUT).await, Err("returned status 503".to_owned()));
     }
 }

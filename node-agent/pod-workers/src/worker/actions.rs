@@ -262,7 +262,8 @@ impl PodWorker {
         // A container that an agent of 0.5.0 has started is ready without having passed.
         let seen = self.seen(&container);
         let is_untested = kind == ProbeKind::Readiness && seen.site_check != SiteCheck::Passed && !seen.ready(&wanted);
-        let site_pod = (is_untested && has_site_check(&self.pod, &wanted)).then(|| self.pod.clone());
+        let check = is_untested.then(|| seen.site_check.clone());
+        let site = check.filter(|_| has_site_check(&self.pod, &wanted)).map(|check| (self.pod.clone(), check));
 
         self.carry_out(key, async move {
             let (node, runtime, events) = (&*parts.node, &*parts.runtime, &*parts.events);
@@ -275,11 +276,11 @@ impl PodWorker {
                 }
                 None => ContainerProbeResult::Passed,
             };
-            let site = match site_pod.filter(|_| answer == ContainerProbeResult::Passed) {
-                Some(pod) => {
+            let site = match site.filter(|_| answer == ContainerProbeResult::Passed) {
+                Some((pod, check)) => {
                     let view = parts.view.current();
                     // Boxed, because the future is large and few probes need it.
-                    Some(Box::pin(probes_and_hooks::site::compare(&running, &pod, view.network())).await)
+                    Some(Box::pin(probes_and_hooks::site::compare(&running, &pod, &check, view.network())).await)
                 }
                 None => None,
             };
