@@ -171,6 +171,27 @@ fn dead_name_servers_are_an_alert_within_seconds() {
 }
 
 #[test]
+fn the_alert_of_a_silent_node_does_not_depend_on_its_last_report() {
+    let text = |mut conditions: Vec<Value>| {
+        conditions.push(json!({"type": "Ready", "status": "Unknown"}));
+        let view = view(vec![object("Node", "n2", json!({"status": {"conditions": conditions}}))]);
+
+        let mut ledger = AlertLedger::default();
+        for second in [0, 600] {
+            ledger.observe(&view, &symptoms(&view, at(second)), at(second));
+        }
+        let [alert] = &ledger.alerts[..] else { panic!("{:?}", ledger.alerts) };
+        (alert.message.clone(), alert.cure.clone())
+    };
+
+    for reason in ["NameServersDown", "PeersUnreachable"] {
+        let network = json!({"type": "NetworkUnavailable", "status": "Unknown", "reason": reason, "message": "fails"});
+        assert_eq!(text(vec![network]), text(Vec::new()));
+    }
+    assert_eq!(text(vec![json!({"type": "DiskPressure", "status": "True"})]), text(Vec::new()));
+}
+
+#[test]
 fn each_rule_fires_once_with_a_cause_and_a_cure_and_ends() {
     let of_node = |type_: &str| {
         let conditions = json!([{"type": "Ready", "status": "True"}, {"type": type_, "status": "True"}]);

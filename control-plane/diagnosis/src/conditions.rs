@@ -2,7 +2,7 @@
 
 pub use copepod_api::node::failing_disk::DISK_FAILING;
 use copepod_api::{
-    ClusterLevel, Object,
+    ClusterLevel, NodeReadiness, Object,
     backups::{NOT_CONNECTED_SINCE_RESTORE, OFF_MACHINE_CONDITION, REPOSITORY_DAMAGED_CONDITION, S3_SCHEME},
     json::{list_at, text_at},
     k8s_openapi::api::{apps::v1::Deployment, core::v1::PersistentVolume},
@@ -87,7 +87,11 @@ pub fn is_unhealthy(kind: &str, type_: &str, status: &str) -> bool {
 pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
     let value = object.to_value();
     let kind = text_at(&value, "kind");
-    for condition in list_at(&value, "status.conditions") {
+    let is_silent_node = kind == "Node" && object.node_facts().health == NodeReadiness::Unknown;
+    let mut conditions: Vec<_> = list_at(&value, "status.conditions").iter().collect();
+    conditions.sort_by_key(|condition| is_silent_node && text_at(condition, "type") != "Ready");
+
+    for condition in conditions {
         let [type_, status, reason, message] = ["type", "status", "reason", "message"].map(|it| text_at(condition, it));
         let cannot_reach_pods = kind == "Node" && PODS_UNREACHABLE.contains(&reason);
         let cannot_resolve = kind == "Node" && reason == NAME_SERVERS_DOWN;
@@ -115,6 +119,14 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
             (why, "") | ("", why) => format!("{state}: {why}"),
             (reason, message) => format!("{state} ({reason}): {message}"),
         };
+
+        // Only the servers keep their conditions of a silent node up to date. A machine that shuts down often reports
+        // last that its network fails.
+        if is_silent_node && !["Ready", "AddressConflict"].contains(&type_) && reason != AGENT_REFUSED {
+            inquiry.findings.push(Finding::new(Cause::Remark, object, format!("before it went silent: {sentence}")));
+            continue;
+        }
+
         let (cause, cure) = match kind {
             "BackupSchedule" if inquiry.view.is_rehearsal() => (Cause::Suspended, ""),
             _ => classify(object, (kind, type_, reason)),
