@@ -17,7 +17,7 @@ use copepod_store::View;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    explanations::Explainer,
+    explanations::{Explainer, can_be_effect},
     rules::Symptom,
     settings::namespace_of,
     sites::is_site_alert,
@@ -487,7 +487,10 @@ fn explain(
     }
 
     let is_readable = |key: &Key| may_quote(key, symptom) || key.resource == BACKUP_SCHEDULES && may_read(key);
-    let measured = MeasuredFacts { alerts: AlertLedger::load(view, now).alerts, ..MeasuredFacts::default() };
+
+    // Loading decodes the whole ledger, and the alerts of nodes are explained again at each evaluation.
+    let alerts = if can_be_effect(symptom.rule.name) { AlertLedger::load(view, now).alerts } else { Vec::new() };
+    let measured = MeasuredFacts { alerts, ..MeasuredFacts::default() };
     let fallback = symptom.text.as_ref().map_or_else(|| ask_why(symptom), |(_, cure)| cure.clone());
     Explainer { view, symptom, measured: &measured, since, now }.text(&is_readable, fallback)
 }
