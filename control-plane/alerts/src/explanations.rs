@@ -66,9 +66,9 @@ impl Explainer<'_> {
         let shown = &found[..found.len().min(MENTIONED_MAX)];
         let mut messages: Vec<String> = shown.iter().map(|it| self.sentence(&it.finding)).collect();
 
-        // The other findings are the effects of a cause.
+        // The findings after a cause are its effects.
         let cause = shown.iter().position(|it| it.role == FindingRole::Cause && !it.finding.cures.is_empty());
-        let advising = cause.map_or(shown, |index| &shown[index..=index]);
+        let advising = cause.map_or(shown, |index| &shown[..=index]);
         let mut hints: Vec<String> = advising.iter().flat_map(|it| it.finding.cures.clone()).collect();
         let needs_guesses = !advising.iter().any(is_sufficient);
 
@@ -109,9 +109,14 @@ impl Explainer<'_> {
             _ if !can_be_effect(rule.name) || is_note(finding) => false,
             _ => finding.past.is_none_or(|at| coincidences::is_near(at, self.since) || at > self.since),
         });
-        findings.sort_by_key(|TracedFinding { finding, role }| {
+        findings.sort_by_key(|traced| {
+            // Requests that a route does not pass on never reach a deeper part.
+            let blocks_route = is_of_site && traced.role == FindingRole::Own && is_sufficient(traced);
+
+            let TracedFinding { finding, role } = traced;
             let is_waiting = *role == FindingRole::Suspect && finding.cause == Cause::Waiting;
-            (*role, finding.past.is_some(), is_note(finding) || is_waiting, finding.cause == Cause::RolloutStuck)
+            let is_minor = is_note(finding) || is_waiting;
+            (!blocks_route, *role, finding.past.is_some(), is_minor, finding.cause == Cause::RolloutStuck)
         });
         findings
     }

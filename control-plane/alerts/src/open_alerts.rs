@@ -124,6 +124,11 @@ impl OpenAlert {
         }
     }
 
+    /// Returns whether the alert still fires although the latest evaluation did not find its symptom.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.alert.cure == ENDING_HINT
+    }
+
     pub fn is_critical(&self) -> bool {
         self.alert.severity == AlertSeverity::Critical
     }

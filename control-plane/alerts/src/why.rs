@@ -91,7 +91,8 @@ impl<'a> WhyQuestion<'a> {
     fn failing_sites(&self) -> Vec<FailingSite<'a>> {
         let mut walker = DependencyWalker::new(self.view, self.now);
         let mut sites = Vec::new();
-        for open in self.alerts.iter().filter(|open| is_site_alert(&open.alert.name) && !open.is_planned) {
+        let is_failure = |open: &&OpenAlert| is_site_alert(&open.alert.name) && !open.is_planned && !open.is_ending();
+        for open in self.alerts.iter().filter(is_failure) {
             let key = open.alert.object.key();
             let is_near = self.key.resource == NODES || key.namespace() == self.key.namespace();
             let is_visible = is_near && (self.may_read)(&key) && self.may_list_pods(key.namespace());

@@ -8,7 +8,7 @@
 //!
 //! The deepest problem is not always the cause. A replica that fails beside a healthy one takes no site down, and a
 //! database cannot explain why the image of its client is missing. So each part has a state, which says whether it can
-//! be blamed, and the walk follows `depends_on` only from pods that have run or that wait for a dependency.
+//! be blamed, and the walk follows `depends_on` only from pods that a dependency can keep from working.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +17,10 @@ use copepod_api::{
     compose::{COMPLETED, DEPENDS_ON, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL},
     json::{find_text, list_at},
     k8s_openapi::api::{
-        core::v1::{Pod, Service},
+        core::v1::{ContainerStatus, Pod, Service},
         networking::v1::Ingress,
     },
+    pod::status,
     releases::Release,
     resource::{CRON_JOBS, INGRESSES, JOBS, NODES, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS, SERVICES},
     volume_copies::VolumeRecord,
@@ -172,11 +173,11 @@ impl<'a> DependencyWalker<'a> {
             return;
         }
 
-        if let Some(pod) = group.pods().find(|pod| has_run(pod)) {
-            self.visit_dependencies(pod, false);
+        if let Some(pod) = group.pods().find(|pod| can_fail_for_dependency(self.view, pod)) {
+            self.visit_dependencies(pod, None);
         }
         if let Some(pod) = group.pods().find(|pod| pod.node.is_none()).filter(|pod| awaits_dependencies(pod)) {
-            self.visit_dependencies(pod, true);
+            self.visit_dependencies(pod, Some(state));
         }
 
         let failing = group.failing.iter().map(|pod| (pod, state));
@@ -187,8 +188,9 @@ impl<'a> DependencyWalker<'a> {
         self.parts.push(WalkPart { object: group.object, state, pods: group.pods().collect() });
     }
 
-    /// Visits the services in a pod's `depends_on`. Those that run to their end matter only while the pod `is_waiting`.
-    fn visit_dependencies(&mut self, pod: &'a Object, is_waiting: bool) {
+    /// Visits the services in a pod's `depends_on`. Those that run to their end matter only while the pod waits for them.
+    /// They then get `waiting`, the state of its workload, because they take down no pod that already serves.
+    fn visit_dependencies(&mut self, pod: &'a Object, waiting: Option<PartState>) {
         let (view, namespace) = (self.view, pod.key.namespace());
         for (service, condition) in dependencies(pod) {
             let mut labels = BTreeMap::from([(SERVICE_LABEL.to_owned(), service.to_owned())]);
@@ -202,8 +204,8 @@ impl<'a> DependencyWalker<'a> {
                     && !it.meta.labels.contains_key(ONE_OFF_LABEL)
             });
             if job.is_some() || condition == COMPLETED {
-                if let Some(job) = job.filter(|job| is_waiting && job.key.resource == JOBS) {
-                    self.add(job, PartState::Down);
+                if let Some((job, state)) = job.filter(|job| job.key.resource == JOBS).zip(waiting) {
+                    self.add(job, state);
                 }
                 continue;
             }
@@ -262,8 +264,9 @@ impl<'a> DependencyWalker<'a> {
     fn group(&self, object: &'a Object, pods: Vec<&'a Object>, n_wanted: usize) -> PodGroup<'a> {
         let (serving, mut failing): (Vec<&Object>, Vec<&Object>) = pods.into_iter().partition(|pod| self.serves(pod));
 
-        // A terminating pod matters only until it is replaced.
-        failing.retain(|pod| !pod.meta.is_terminating() || serving.len() < n_wanted);
+        // A terminating pod matters only until its replacement serves or crashes. On a lost node, it can stay for weeks.
+        let n_crashing = failing.iter().filter(|pod| !pod.meta.is_terminating() && pod.facts().restarts > 0).count();
+        failing.retain(|pod| !pod.meta.is_terminating() || serving.len() + n_crashing < n_wanted);
         PodGroup { object, serving, failing, n_wanted, is_stopped: false }
     }
 
@@ -311,9 +314,24 @@ impl<'a> PodGroup<'a> {
     }
 }
 
-fn has_run(pod: &Object) -> bool {
+/// Returns whether a pod has run, and is not kept from running by its node, its memory limit or its command.
+fn can_fail_for_dependency(view: &View, pod: &Object) -> bool {
     let facts = pod.facts();
-    facts.is_ready || facts.running_since.is_some() || facts.restarts > 0
+    if node_of(view, pod).is_none_or(|node| node.node_facts().health == NodeReadiness::Unknown) {
+        return false;
+    }
+    if facts.is_ready {
+        return true;
+    }
+
+    let has_run = facts.running_since.is_some() || facts.restarts > 0;
+    has_run && !pod.decoded::<Pod>().is_ok_and(|pod| status::all_containers(&pod).any(is_down_for_own_reason))
+}
+
+fn is_down_for_own_reason(container: &ContainerStatus) -> bool {
+    let end = status::terminated(container).or(status::last_terminated(container));
+    let reason = end.and_then(|end| end.reason.as_deref());
+    !status::is_running(container) && matches!(reason, Some("OOMKilled" | "StartError" | "ContainerCannotRun"))
 }
 
 fn awaits_dependencies(pod: &Object) -> bool {

@@ -298,3 +298,78 @@ fn a_pod_that_refuses_connections_is_reported_unless_nobody_needs_its_port() {
         assert_eq!(objects_with(Cause::TargetPort, &shop.why(&deployment(asked), refusing)), expected, "{asked}");
     }
 }
+
+#[test]
+fn a_dependency_is_not_blamed_for_a_pod_that_cannot_run() {
+    let mut killed = crashing();
+    killed["lastState"]["terminated"] = json!({"exitCode": 137, "reason": "OOMKilled"});
+    let out_of_memory = Shop::new().with("web", &[killed]).with("db", &[crashing()]);
+    assert!(out_of_memory.hint().contains("memory"), "{}", out_of_memory.hint());
+    assert!(out_of_memory.cause_in_status().ends_with("deployment/web"));
+
+    let mut lost_node = Shop::new().with("db", &[crashing()]);
+    lost_node.add([node("n1", "Unknown")]);
+    assert!(lost_node.hint().contains("copepod why node/n1"), "{}", lost_node.hint());
+    assert_eq!(lost_node.cause_in_status(), "KubeNodeNotReady node/n1");
+}
+
+#[test]
+fn a_lost_node_is_not_blamed_for_the_crash_of_a_replacement() {
+    let mut shop = Shop::new().with("web", &[crashing()]);
+    let hint = shop.hint();
+
+    let mut stranded = shop.objects[&Key::new(PODS, "shop", "web-0")].to_value();
+    stranded["metadata"]["deletionTimestamp"] = json!(at(0));
+    stranded["spec"]["nodeName"] = json!("n3");
+    shop.add([object("Pod", "web-old", stranded), node("n3", "Unknown")]);
+
+    assert_eq!(shop.hint(), hint);
+    assert_eq!(shop.cause_in_status(), "KubePodCrashLooping deployment/web");
+}
+
+#[test]
+fn a_failed_migration_is_only_a_suspect_while_the_old_pod_serves() {
+    let mut shop = Shop::new();
+    let mut waiting = shop.objects[&Key::new(PODS, "shop", "web-0")].to_value();
+    waiting["metadata"]["annotations"][DEPENDS_ON] = json!("migrate=service_completed_successfully");
+    waiting["spec"] = json!({"schedulingGates": [{"name": DEPENDS_ON}], "containers": [{"name": "main"}]});
+    waiting["status"] = json!({"phase": "Pending"});
+
+    let metadata = json!({"labels": {PROJECT_LABEL: "shop", SERVICE_LABEL: "migrate"}});
+    let status = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+    let job = json!({"metadata": metadata, "spec": {"template": {}}, "status": status});
+    shop.add([object("Pod", "web-new", waiting), object("Job.batch", "migrate", job)]);
+
+    assert!(shop.hint().contains("if job/migrate is the cause"), "{}", shop.hint());
+    assert_eq!(shop.cause_in_status(), "SiteFailing ingress/site");
+}
+
+#[test]
+fn the_alert_of_a_route_that_is_not_served_begins_with_that() {
+    let mut shop = Shop::new().with("db", &[crashing()]);
+    let mut site = shop.objects[&Key::new(INGRESSES, "shop", "site")].to_value();
+    site["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-type": "basic"});
+    shop.add([object("Ingress.networking.k8s.io", "site", site)]);
+
+    let alert = shop.evaluate().1.into_iter().find(|open| open.is(AlertRule::SITE_FAILING)).unwrap().alert;
+    assert!(alert.message.split_once("pod/db-0").unwrap().0.contains("rejects all requests"), "{alert:?}");
+}
+
+#[test]
+fn a_site_that_has_recovered_is_not_reported_while_its_alert_ends() {
+    let view = Shop::new().evaluate().0;
+    let site = FindingSubject::new(&Key::new(INGRESSES, "shop", "site"), "Ingress");
+    let down = [Symptom::new(AlertRule::SITE_DOWN, site, "no ready pod".to_owned(), "ask why")];
+
+    let mut ledger = AlertLedger::default();
+    ledger.observe(&view, &down, at(NOW - 700));
+    for (symptoms, second, n_failures) in [(&down[..], NOW - 1, 1), (&[], NOW, 0)] {
+        ledger.observe(&view, symptoms, at(second));
+        let alerts = OpenAlert::all(&ledger, symptoms, at(second));
+        assert_eq!(alerts.len(), 1);
+
+        let key = deployment("web");
+        let question = WhyQuestion { view: &view, key: &key, may_read: &|_| true, alerts: &alerts, now: at(second) };
+        assert_eq!(objects_with(Cause::Alert, &question.answer(PortChecks::new())).len(), n_failures);
+    }
+}
