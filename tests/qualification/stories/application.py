@@ -21,6 +21,27 @@ LOG_FILE = "/log/rows"
 DATABASE_PORT = 5432
 BLOG_PORTS = {"posts": 8081, "front": 8082}
 
+# The blog's front keeps one connection to its posts, and serves at this path which process it leads to.
+FEED_PORT = 8083
+SUBSCRIPTION_PATH = "/subscription"
+
+APPLETS = (
+    "cat",
+    "chmod",
+    "cp",
+    "hostname",
+    "httpd",
+    "mkdir",
+    "mkfifo",
+    "mv",
+    "nc",
+    "rm",
+    "sh",
+    "sleep",
+    "sync",
+    "wget",
+)
+
 SCRIPTS = {
     # Like the official image, it begins a new database wherever it finds none.
     "database": """
@@ -42,12 +63,29 @@ SCRIPTS = {
         test -n "$QUERY_STRING" || exec cat /data/posts
         echo " $QUERY_STRING." >> /data/posts && sync /data/posts /data && cat /tmp/site/index.html
     """,
+    # The feed names its process once, and then stays silent for as long as the subscriber is connected.
+    "feed": """
+        cat /tmp/site/index.html
+        exec cat
+    """,
+    "feeds": f"""
+        exec nc -ll -p {FEED_PORT} -e /bin/feed
+    """,
+    # The subscriber only waits, and has no timeout. The FIFO keeps its input open.
+    "subscribe": f"""
+        test -p /tmp/input || mkfifo /tmp/input
+        while sleep 1; do nc feed {FEED_PORT} 0<> /tmp/input > /tmp/site{SUBSCRIPTION_PATH}; done
+    """,
     # It answers with a mark of its data and a mark of its process.
     "blog": """
         mkdir -p /data /tmp/site/cgi-bin
         cp /bin/posts /tmp/site/cgi-bin/posts
         test -s /data/mark || { cat /proc/sys/kernel/random/uuid > /data/mark && sync -f /data; }
         cat /data/mark /proc/sys/kernel/random/uuid > /tmp/site/index.html
+        case $(hostname) in
+            posts-*) feeds & ;;
+            front-*) subscribe & ;;
+        esac
         exec httpd -f -p 8080 -h /tmp/site
     """,
 }
@@ -73,7 +111,7 @@ def make_root(root: Path) -> None:
     subprocess.run(["cp", "-rL", "--parents", *copied, root], check=True)
     (root / programs.parent.relative_to("/") / "lib").mkdir()
     (root / "bin/postgres").symlink_to(programs / "postgres")
-    for applet in ("cat", "chmod", "cp", "httpd", "mkdir", "mv", "rm", "sh", "sync", "wget"):
+    for applet in APPLETS:
         (root / "bin" / applet).symlink_to("busybox")
     for name, script in SCRIPTS.items():
         (root / "bin" / name).write_text(f"#!/bin/sh{script}\n")
@@ -167,6 +205,7 @@ def blog() -> list[dict[str, Any]]:
         manifest("v1", "PersistentVolumeClaim", "posts", spec=CLAIM_SPEC),
         manifest("apps/v1", "Deployment", "posts", spec={**posts, "strategy": {"type": "Recreate"}}),
         manifest("apps/v1", "Deployment", "front", spec=front),
+        manifest("v1", "Service", "feed", spec={"selector": {"app": "posts"}, "ports": [{"port": FEED_PORT}]}),
     ]
 
 

@@ -166,6 +166,19 @@ PLANTED_BUGS = [
         """,
     ),
     PlantedBug(
+        "hanging-connection",
+        rule=4,
+        violation="a long-lived connection hangs",
+        story=story(SCALE_UP),
+        # The subscriber is paused, so it does not notice that its peer is replaced.
+        wrapper="""
+            case "$*" in *" scale deployment/web "*)
+                "$REAL" "$1" "$2" exec deployment/front -n blog -- busybox killall -STOP nc
+                "$REAL" "$1" "$2" rollout restart deployment/posts -n blog
+            esac
+        """,
+    ),
+    PlantedBug(
         "other-team-loses-data",
         rule=5,
         violation="acknowledged posts are lost",

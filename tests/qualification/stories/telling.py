@@ -57,6 +57,9 @@ OUTAGE_STEPS = 4
 OUTAGE_SECONDS = 20
 REPAIR_SECONDS = 40
 
+# A node aborts a connection after 15 s of silence, and then the subscriber connects again.
+RECONNECT_SECONDS = 30
+
 # Disks are files in memory, so that the machine's own disk does not slow them.
 DISKS = "/dev/shm"
 
@@ -103,6 +106,7 @@ def play(scene: Scene, story: Story, recovery_seconds: float) -> None:
     if story.waits_for_alert and not scene.chores and not scene.machines.printed:
         alert_steps.await_alerts_of_outages(scene)
     recover(scene, recovery_seconds)
+    check_subscription(scene)
     if scene.witnesses.crashes:
         raise scene.witnesses.crashes[0]
 
@@ -142,6 +146,7 @@ def set_up(scene: Scene) -> None:
         lambda: bool(record.rows and record.posts and record.visits and record.objects) and not outages(scene),
         timeout,
     )
+    wait_for("the blog's subscription", scene.witnesses.is_subscribed, timeout)
     wait_for("a backup", scene.back_up, timeout)
     must("backup", "schedule", "minutely", scene.repository, "--cron", "* * * * *", "--volumes", "all", "--no-password")
     wait_for("a scheduled backup", lambda: bool(backups(scene)), timeout)
@@ -250,6 +255,12 @@ def repair_database(scene: Scene) -> None:
         operator.follow_next_steps()
         scene.do_chores()
         operator.follow(operator.inquire())
+
+
+def check_subscription(scene: Scene) -> None:
+    """No hint tells anybody to restart a client that hangs, so it must have reconnected without help."""
+    if not outages(scene) and not within(RECONNECT_SECONDS * scene.slowness, scene.witnesses.is_subscribed):
+        scene.violate(4, "a long-lived connection hangs", "the blog's front is not connected to its current posts")
 
 
 def recover(scene: Scene, recovery_seconds: float) -> None:

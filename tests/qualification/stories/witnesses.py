@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from qualification.stories import clients
-from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST, LOG_FILE
+from qualification.stories.application import BLOG_PORTS, DATABASE_PORT, HOST, LOG_FILE, SUBSCRIPTION_PATH
 from qualification.stories.machines import HOST_DISK_ALERT, Machine, Machines
 
 MAPS = "/api/v1/namespaces/robot/configmaps"
@@ -231,6 +231,13 @@ class Witnesses:
                 data, process = marks.split()
                 seen = BlogProcess(name, node.name, data, time.time(), time.time())
                 self.record.blog.setdefault(process, seen).last_seen = time.time()
+
+    def is_subscribed(self) -> bool:
+        """Whether the long-lived connection of the blog's front leads to the process that serves the posts now."""
+        nodes = [node for node in self.machines.nodes() if node.is_on]
+        serving = {clients.page(node.address, BLOG_PORTS["posts"]) for node in nodes}
+        subscribed = {clients.page(node.address, BLOG_PORTS["front"], path=SUBSCRIPTION_PATH) for node in nodes}
+        return any(serving & subscribed)
 
     def write_post(self, node: Machine) -> None:
         number, began = next(self.numbers), time.time()
