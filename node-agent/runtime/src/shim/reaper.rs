@@ -24,8 +24,8 @@ use nix::{
 use super::init::{self, ParentProgram};
 use crate::cgroup;
 
-/// How often the processes are killed again. One may have been forked while the others were listed.
-const KILL_INTERVAL: Duration = Duration::from_millis(250);
+/// How soon the processes are killed again. One may have been forked while the others were listed.
+const KILL_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 const REAPER: ParentProgram = ParentProgram { name: c"reaper", x86_64: X86_64_CODE, aarch64: AARCH64_CODE };
 
@@ -36,6 +36,7 @@ const REAPER_PATH: &str = "/memfd:reaper (deleted)";
 pub struct TimedOutExec {
     pub pid: i32,
     pub next_kill: Instant,
+    timed_out_at: Instant,
     /// The cgroup of its container.
     cgroup: String,
 }
@@ -51,8 +52,11 @@ pub fn fork_command() {
 }
 
 impl TimedOutExec {
-    pub fn new(pid: i32, cgroup: String, now: Instant) -> TimedOutExec {
-        TimedOutExec { pid, next_kill: now, cgroup }
+    /// Kills the command's processes for the first time.
+    pub fn kill(pid: i32, cgroup: String, now: Instant) -> TimedOutExec {
+        let mut exec = TimedOutExec { pid, next_kill: now, timed_out_at: now, cgroup };
+        exec.kill_if_due(now);
+        exec
     }
 
     /// Kills all of its processes except the reaper. Parents come first, so that none reacts to the end of its child.
@@ -60,7 +64,7 @@ impl TimedOutExec {
         if now < self.next_kill {
             return;
         }
-        self.next_kill = now + KILL_INTERVAL;
+        self.next_kill = next_kill(self.timed_out_at, now);
 
         let in_container = BTreeSet::from_iter(cgroup::processes(&self.cgroup));
         let parents = in_container.into_iter().filter_map(|pid| Some((pid, parent_of(pid)?))).collect();
@@ -70,6 +74,11 @@ impl TimedOutExec {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
+}
+
+/// Doubles the interval. On a hung file system, each check leaves a process that cannot die, and each kill lists them all.
+fn next_kill(timed_out_at: Instant, now: Instant) -> Instant {
+    now + now.duration_since(timed_out_at).max(KILL_INTERVAL_MIN)
 }
 
 fn parent_of(pid: i32) -> Option<i32> {
@@ -151,5 +160,13 @@ mod tests {
     fn parents_come_before_their_children_and_other_processes_are_spared() {
         let parents = [(2, 1), (3, 90), (4, 2), (50, 1), (90, 50), (91, 50)];
         assert_eq!(process_tree(50, parents.into()), [50, 90, 91, 3]);
+    }
+
+    #[test]
+    fn a_process_that_cannot_die_is_killed_less_and_less_often() {
+        let timed_out_at = Instant::now();
+        let kills = std::iter::successors(Some(timed_out_at), |last| Some(next_kill(timed_out_at, *last)));
+        let milliseconds: Vec<u128> = kills.take(6).map(|at| at.duration_since(timed_out_at).as_millis()).collect();
+        assert_eq!(milliseconds, [0, 250, 500, 1000, 2000, 4000]);
     }
 }

@@ -297,7 +297,8 @@ impl Shim<'_> {
                     ShimResponse::Said(ExecOutput { exit_code, output })
                 }
                 None => {
-                    self.timed_out.push(TimedOutExec::new(exec.pid, exec.cgroup, now));
+                    // Its output is still open. A child that died of SIGPIPE would let its script continue.
+                    self.timed_out.push(TimedOutExec::kill(exec.pid, exec.cgroup, now));
                     ShimResponse::Failed("command timed out".to_owned())
                 }
             };
