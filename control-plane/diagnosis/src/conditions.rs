@@ -168,11 +168,16 @@ pub fn explain(inquiry: &mut Inquiry<'_>, object: &Object) {
         }
         inquiry.findings.push(finding);
     }
-    if kind == "Node" && list_at(&value, "spec.taints").iter().any(|taint| text_at(taint, "key") == UNINITIALIZED_TAINT)
-    {
+    if kind == "Node" {
+        explain_uninitialized(inquiry, object);
+    }
+}
+
+fn explain_uninitialized(inquiry: &mut Inquiry<'_>, node: &Object) {
+    if node.node_facts().taints.iter().any(|taint| taint.key == UNINITIALIZED_TAINT) {
         let message = "it gets no ordinary pods, because the cloud's controller manager has not initialized it";
         let cure = "install the cloud's controller manager, or read its log";
-        inquiry.findings.push(Finding::new(Cause::NodeUnhealthy, object, message).cure(cure));
+        inquiry.findings.push(Finding::new(Cause::NodeUnhealthy, node, message).cure(cure));
     }
 }
 
