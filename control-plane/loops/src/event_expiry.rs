@@ -1,4 +1,4 @@
-//! Keeps a clock that has stepped ahead from deleting all Events as old.
+//! Keeps a clock that has stepped ahead from deleting all Events, or the pushed images of deleted projects, as old.
 
 use std::{
     sync::{Arc, Mutex},
@@ -7,36 +7,50 @@ use std::{
 
 use copepod_api::{Key, Plan, Timestamp};
 use copepod_base::{ClockWatch, lock};
-use copepod_controllers::{Controller, Reconciler, cleanup::event_ttl};
+use copepod_controllers::{Controller, Reconciler, cleanup::event_ttl, nodes::image_tags};
 use copepod_store::{View, WatchEvent};
 
-const TTL: Duration = Duration::from_secs(event_ttl::TTL_SECONDS.unsigned_abs());
+type Reconcile = fn(&View, &Key, Timestamp) -> Plan;
 
 /// The controller as the manager runs it.
 pub fn with_clock_watch(controller: &'static Controller) -> Arc<dyn Reconciler> {
-    if controller.name == event_ttl::CONTROLLER.name { Arc::new(EventExpiry::default()) } else { Arc::new(controller) }
+    let (seconds, without_expiry): (i64, Reconcile) = if controller.name == event_ttl::CONTROLLER.name {
+        (event_ttl::TTL_SECONDS, |view, _, now| event_ttl::delete_surplus(view, now))
+    } else if controller.name == image_tags::CONTROLLER.name {
+        (image_tags::DELETED_PROJECT_SECONDS, image_tags::reconcile_without_expiry)
+    } else {
+        return Arc::new(controller);
+    };
+
+    let age = Duration::from_secs(seconds.unsigned_abs());
+    Arc::new(WatchedExpiry { controller, age, without_expiry, clock: Mutex::default() })
 }
 
-#[derive(Default)]
-struct EventExpiry(Mutex<ClockWatch>);
+/// A controller that deletes objects at some age.
+struct WatchedExpiry {
+    controller: &'static Controller,
+    age: Duration,
+    /// Runs instead of the controller while the clock is in doubt.
+    without_expiry: Reconcile,
+    clock: Mutex<ClockWatch>,
+}
 
-impl Reconciler for EventExpiry {
+impl Reconciler for WatchedExpiry {
     fn name(&self) -> &'static str {
-        event_ttl::CONTROLLER.name
+        self.controller.name
     }
 
     fn wakes(&self, view: &View, event: &WatchEvent) -> Vec<Key> {
-        (event_ttl::CONTROLLER.wakes)(view, event)
+        (self.controller.wakes)(view, event)
     }
 
     fn all(&self, view: &View) -> Vec<Key> {
-        (event_ttl::CONTROLLER.all)(view)
+        (self.controller.all)(view)
     }
 
     fn reconcile(&self, view: &View, key: &Key, now: Timestamp) -> Plan {
-        match lock(&self.0).may_expire(TTL) {
-            true => (event_ttl::CONTROLLER.reconcile)(view, key, now),
-            false => event_ttl::delete_surplus(view, now),
-        }
+        let may_expire = lock(&self.clock).may_expire(self.age);
+        let reconcile = if may_expire { self.controller.reconcile } else { self.without_expiry };
+        reconcile(view, key, now)
     }
 }

@@ -57,7 +57,7 @@ pub use export::{list_saved_claims, namespace_manifests, saved_claims};
 use images::has_template;
 pub use images::pushed_source;
 pub use ownership::has_ended;
-pub use pushed_tags::move_tags;
+pub use pushed_tags::{move_tags, projects_of_tag};
 pub use restarts::{ConfigRestart, FollowedConfig, RestartMethod, incomplete_config, missing_config};
 pub use revert::{revert_rollout, revert_steps};
 use serde_json::Value;

@@ -9,7 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Key, Patch, Request, RequestAction,
+    CollectMap, Key, Object, Patch, Request, RequestAction,
+    json::set_field,
     pushed_images::{self, PushedImage, PushedImageSpec, RELEASED},
     releases::{ReleaseCause, ReleaseHistory, ReleaseSpec},
 };
@@ -17,6 +18,16 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{images, records};
+
+/// The annotation of a tag that several projects have released. It lists those besides the one in `RELEASED`.
+const ALSO_RELEASED_BY: &str = "copepod.io/also-released-by";
+
+/// Returns the projects that have released a tag. It has none if no release has used its last push.
+pub fn projects_of_tag(tag: &Object) -> BTreeSet<&str> {
+    let Some(last) = pushed_images::released_by(tag) else { return BTreeSet::new() };
+    let others = tag.meta.annotations.get(ALSO_RELEASED_BY).unwrap_or_default();
+    others.split_terminator(',').chain([last]).collect()
+}
 
 /// Returns the requests that go with the rollout of `spec`. In `history`, it is not live yet.
 pub fn move_tags(view: &View, namespace: &str, history: &ReleaseHistory, spec: &ReleaseSpec) -> Vec<Request> {
@@ -58,8 +69,14 @@ pub(crate) fn mark_tags(view: &View, namespace: &str, spec: &ReleaseSpec) -> Vec
         };
 
         let image = PushedImage::of(tag);
-        if image.has_content_of(reference) && pushed_images::released_by(tag) != Some(&spec.project) {
-            let patch = Patch::Merge(json!({"metadata": {"annotations": mark(&image.spec, &spec.project)}}));
+        let projects = projects_of_tag(tag);
+        if image.has_content_of(reference) && !projects.contains(spec.project.as_str()) {
+            let mut annotations = mark(&image.spec, &spec.project);
+            if !projects.is_empty() {
+                set_field(&mut annotations, [ALSO_RELEASED_BY], Vec::from_iter(projects).join(",").into());
+            }
+
+            let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
             requests.insert(&tag.key, records::request(tag.key.clone(), RequestAction::Patch { patch }));
         }
     }
@@ -122,4 +139,40 @@ fn write_tag(view: &View, key: Key, name: String, source: PushedImage, project: 
     let mut keepers = records::request(key.clone(), RequestAction::Patch { patch });
     keepers.target.subresource = "status".into();
     [records::request(key, write), keepers]
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{EncodedObject, Revision, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn a_tag_records_each_project_that_releases_it_once() {
+        let key = pushed_images::key_of("d", "web:1").unwrap();
+        let mut tag = json!({"metadata": {"name": key.name(), "annotations": {}}, "spec": {"manifest": "sha256:1"}});
+
+        for (project, before, n_writes) in [
+            ("prod", "", 1),
+            ("staging", "prod", 1),
+            ("prod", "prod staging", 0),
+            ("test", "prod staging", 1),
+            ("test", "prod staging test", 0),
+        ] {
+            let stored = Object::store(key.clone(), &EncodedObject::encode(&tag), Revision(1)).unwrap();
+            assert_eq!(Vec::from_iter(projects_of_tag(&stored)).join(" "), before);
+
+            let view = View::restore(Revision(1), Timestamp::UNIX_EPOCH, [stored]);
+            let spec = serde_json::from_value(json!({"project": project, "objects": [{"images": ["web:1"]}]})).unwrap();
+            let requests = mark_tags(&view, "d", &spec);
+            assert_eq!(requests.len(), n_writes, "{project}");
+
+            for request in requests {
+                let RequestAction::Patch { patch: Patch::Merge(patch) } = request.action else { panic!("no patch") };
+                for (name, value) in copepod_api::json::map_at(&patch, "metadata.annotations") {
+                    set_field(&mut tag, ["metadata", "annotations", name], value.clone());
+                }
+            }
+        }
+    }
 }

@@ -17,6 +17,7 @@ use copepod_api::{
         REPLICATION_CONTROLLERS, STATEFUL_SETS,
     },
 };
+use copepod_releases::projects_of_tag;
 use copepod_store::{View, WatchEvent, WatchEventKind};
 use serde_json::json;
 
@@ -43,7 +44,10 @@ const USERS: [Resource; 10] = [
 const UNUSED_SINCE: &str = "copepod.io/unused-since";
 
 /// How long such a tag stays. A node keeps the files of a deleted volume for the same time.
-const DELETED_PROJECT_SECONDS: i64 = 7 * 24 * 3600;
+pub const DELETED_PROJECT_SECONDS: i64 = 7 * 24 * 3600;
+
+/// How often an overdue tag is checked while the clock is in doubt.
+const RECHECK_SECONDS: i64 = 3600;
 
 fn user() -> User {
     User::system("system:controller:image-tag-controller")
@@ -71,6 +75,15 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
+    plan(view, key, now, true)
+}
+
+/// Does the same as the controller, but deletes no tag for its age. This is for a clock that may be wrong.
+pub fn reconcile_without_expiry(view: &View, key: &Key, now: Timestamp) -> Plan {
+    plan(view, key, now, false)
+}
+
+fn plan(view: &View, key: &Key, now: Timestamp, may_expire: bool) -> Plan {
     let mut plan = Plan::nothing();
     let namespace = key.name();
     if !requests::is_namespace_active(view, namespace) {
@@ -78,13 +91,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
 
     let images = view.objects(&PUSHED_IMAGES, Some(namespace)).filter(|image| !image.meta.is_terminating());
-    let tags = Vec::from_iter(images.filter_map(|image| Some((image, pushed_images::released_by(image)?))));
-    let unused = unused_among(view, namespace, tags.iter().map(|(tag, _)| tag.key.clone()).collect());
+    let tags = Vec::from_iter(images.filter(|image| pushed_images::released_by(image).is_some()));
+    let unused = unused_among(view, namespace, tags.iter().map(|tag| tag.key.clone()).collect());
     let projects: BTreeSet<&str> =
         view.objects(&RELEASES, Some(namespace)).filter_map(|release| release.meta.labels.get(RELEASE_OF)).collect();
 
     let mut deadlines = Vec::new();
-    for (tag, project) in tags {
+    for tag in tags {
         let since = tag.meta.annotations.get(UNUSED_SINCE).and_then(|since| since.parse::<Timestamp>().ok());
         let record = |since: Option<String>| {
             requests::patch(&user(), tag, json!({"metadata": {"annotations": {UNUSED_SINCE: since}}}))
@@ -93,8 +106,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         match (unused.contains(&tag.key), since.map(|since| time::after(since, DELETED_PROJECT_SECONDS))) {
             (false, None) => (),
             (false, Some(_)) => plan.push(record(None)),
-            (true, None) if !projects.contains(project) => plan.push(record(Some(now.to_string()))),
+            (true, None) if !projects_of_tag(tag).is_subset(&projects) => plan.push(record(Some(now.to_string()))),
             (true, Some(deadline)) if deadline > now => deadlines.push(deadline),
+            (true, Some(_)) if !may_expire => deadlines.push(time::after(now, RECHECK_SECONDS)),
             (true, _) => plan.push(requests::delete_unchanged(&user(), tag)),
         }
     }
@@ -207,6 +221,28 @@ mod tests {
             world.delete(&Key::new(resource.clone(), "default", "user").to_string());
             assert!(!stays(&mut world, &tag), "{resource}");
         }
+    }
+
+    #[test]
+    fn a_shared_tag_stays_if_any_of_its_projects_is_deleted() {
+        let mut annotations = released("1");
+        annotations["copepod.io/also-released-by"] = "deleted".into();
+        let (mut world, tag) = with_tag(&annotations);
+        assert!(stays(&mut world, &tag));
+
+        world.wait(DELETED_PROJECT_SECONDS);
+        assert!(!stays(&mut world, &tag));
+    }
+
+    #[test]
+    fn a_doubtful_clock_expires_no_tag() {
+        let (mut world, tag) = with_tag(&released("1"));
+        world.delete("releases.copepod.io default/shop-20");
+        assert!(stays(&mut world, &tag));
+
+        world.wait(DELETED_PROJECT_SECONDS);
+        let plan = reconcile_without_expiry(&world.view, &Key::new(NAMESPACES, "", "default"), world.now);
+        assert!(plan.requests.is_empty() && plan.requeue_at.is_some_and(|at| at > world.now));
     }
 
     #[test]
