@@ -1,8 +1,12 @@
 //! The cases of pushed images that the model does not have: `image push`, successful migrations, expiry and commits.
 
-use std::rc::Rc;
+use std::{collections::BTreeSet, env, rc::Rc};
 
-use copepod_api::{Patch, Request, RequestAction, RequestTarget, pushed_images, transactions::ApplyRequest};
+use copepod_api::{
+    Key, Patch, Request, RequestAction, RequestTarget,
+    pushed_images::{self, PIN_OF, PUSHED_IMAGES, PushedImage},
+    transactions::ApplyRequest,
+};
 use copepod_project::{
     checkout::ProjectCheckout,
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
@@ -90,6 +94,33 @@ impl Shop {
         self.send(self.request(&intent, services));
     }
 
+    /// Pushes and releases `shop:TAG`, as a CI job does.
+    fn deploy_tag(&mut self, tag: &str) {
+        self.push_tag(tag);
+        self.apply(&json!({"web": {"image": format!("{IMAGE}:{tag}")}}));
+    }
+
+    fn push_tag(&mut self, tag: &str) {
+        pushes::push(&mut self.cluster, &format!("{IMAGE}:{tag}"), &self.node.digest(tag));
+    }
+
+    fn tags(&self) -> BTreeSet<String> {
+        let tags =
+            self.cluster.view.objects(&PUSHED_IMAGES, None).filter(|it| !it.meta.annotations.contains_key(PIN_OF));
+        tags.map(|tag| PushedImage::of(tag).spec.image.replace("docker.io/library/shop:", "")).collect()
+    }
+
+    /// Returns the IDs of the hazards of deleting these images.
+    fn hazards_of_deleting(&self, references: &[&str]) -> Vec<String> {
+        let deletion = |reference: &&str| {
+            let action = RequestAction::Delete { options: Default::default() };
+            Request::to(&Cluster::admin(), RequestTarget::of(key_of(reference), "v1"), action)
+        };
+        let requests = Vec::from_iter(references.iter().map(deletion));
+        let hazards = copepod_forecast::hazards::review(&self.cluster.view, &requests, self.cluster.now, &|_| true);
+        hazards.into_iter().map(|hazard| hazard.id.to_string()).collect()
+    }
+
     fn migration_exits(&mut self, code: i32) {
         self.cluster.migration_exits(code);
         self.settle();
@@ -112,6 +143,10 @@ impl Shop {
         assert_eq!(images, [self.node.tags.resolve(running)]);
         assert_eq!(self.stored_manifest(IMAGE), Some(self.manifest(tagged)), "the tag should mean {tagged}");
     }
+}
+
+fn key_of(reference: &str) -> Key {
+    pushed_images::key_of("default", reference).unwrap()
 }
 
 fn plain() -> DeployIntent {
@@ -254,4 +289,59 @@ fn a_release_has_the_commit_that_its_images_were_built_from() {
         let spec = &history.live().unwrap().spec;
         assert_eq!((spec.commit.as_str(), spec.code_commit()), (commit, expected));
     }
+}
+
+/// A thousand deploys take minutes of CPU time, so only a long run has them.
+#[test]
+fn deploys_with_commit_tags_keep_only_the_last_ones() {
+    let n_deploys = if env::var_os("COPEPOD_LONG").is_some() { 1000 } else { 30 };
+    let mut shop = Shop::new();
+    for number in 1..=n_deploys {
+        shop.deploy_tag(&format!("c{number}"));
+        shop.cluster.advance_clock(3 * HOUR);
+
+        // Ten releases are kept, and a Deployment has ten revisions besides the current one.
+        let expected = (1..=number).rev().take(11).map(|number| format!("c{number}"));
+        assert_eq!(shop.tags(), expected.collect());
+        assert!(shop.cluster.view.count_in(&PUSHED_IMAGES, None) <= 23, "the pins go too");
+    }
+
+    shop.send(server::rollback_request("shop", n_deploys - 9));
+    let images: Vec<String> = shop.node.pods(&shop.cluster.view, "web").into_values().map(|it| it.image).collect();
+    assert_eq!(images, [shop.node.tags.resolve(&format!("c{}", n_deploys - 9))]);
+}
+
+#[test]
+fn a_tag_stays_if_its_last_push_was_not_released() {
+    let mut shop = Shop::new();
+    shop.push_tag("never-released");
+    shop.deploy_tag("pushed-again");
+    shop.deploy_tag("retried");
+    shop.deploy_tag("retried");
+    shop.push_tag("pushed-again");
+
+    let mut intent = plain();
+    pushes::build(&mut shop.cluster, "shop:built", &shop.node.digest("built"), &mut intent);
+    shop.send(shop.request(&intent, &json!({"web": {"image": "shop:built"}})));
+    assert!(shop.tags().contains("built"));
+
+    for number in 1..=11 {
+        shop.deploy_tag(&format!("c{number}"));
+    }
+    let old = Vec::from_iter(shop.tags().into_iter().filter(|tag| !tag.starts_with('c')));
+    assert_eq!(old, ["never-released", "pushed-again"]);
+}
+
+#[test]
+fn deleting_an_image_of_the_live_release_is_a_hazard() {
+    let mut shop = Shop::running();
+    shop.build_and_apply("v2", &web("first"));
+    let expected = [format!("deletes-image:default/{}", key_of(IMAGE).name())];
+
+    assert_eq!(shop.hazards_of_deleting(&[IMAGE]), expected);
+    assert_eq!(shop.hazards_of_deleting(&[&shop.pin("v2")]), expected);
+    assert_eq!(shop.hazards_of_deleting(&[IMAGE, &shop.pin("v1"), &shop.pin("v2")]), expected);
+
+    shop.push("v3");
+    assert!(shop.hazards_of_deleting(&[IMAGE, &shop.pin("v1")]).is_empty());
 }

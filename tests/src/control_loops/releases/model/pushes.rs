@@ -2,7 +2,7 @@
 
 use copepod_api::{
     Key, Patch, Request, RequestAction, RequestTarget,
-    pushed_images::{self, BUILT_AT, PIN_OF, PushedImage},
+    pushed_images::{self, BUILT_AT, PIN_OF, PushedImage, RELEASED},
 };
 use copepod_project::plan::DeployIntent;
 use serde_json::{Value, json};
@@ -33,12 +33,13 @@ fn key_of(reference: &str) -> Key {
 
 fn store(cluster: &mut Cluster, reference: &str, manifest: &str, annotations: &Value) {
     let key = key_of(reference);
-    let object = json!({
+    let mut object = json!({
         "apiVersion": "copepod.io/v1", "kind": "PushedImage",
         "metadata": {"name": key.name(), "annotations": annotations},
         "spec": {"image": pushed_images::complete_name(reference), "manifest": manifest},
     });
     let action = if cluster.view.object(&key).is_some() {
+        object["metadata"]["annotations"][RELEASED] = Value::Null;
         RequestAction::Patch { patch: Patch::Merge(object) }
     } else {
         RequestAction::Create { object }
