@@ -233,6 +233,26 @@ fn what_may_pass_gets_time() {
 }
 
 #[test]
+fn the_rollback_of_a_site_reports_the_status_of_its_response() {
+    let mut world = guarded("1");
+    world.edit(WEB, |web| web["metadata"]["annotations"][MAX_UNREADY] = json!("30"));
+    world.release(WEB, "broken:1");
+
+    let pod = world.view.objects(&PODS, None).find(|pod| pod.value()["spec"]["containers"][0]["image"] == "broken:1");
+    let key = pod.unwrap().key.to_string();
+    world.edit(&key, |pod| {
+        let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        conditions.push(json!({"type": "site.copepod.io/c", "status": "False", "message": "returned status 502"}));
+        pod["status"]["conditions"] = conditions.into();
+    });
+    let state = json!({"running": {"startedAt": copepod_api::time::rfc3339(world.now)}});
+    world.report("broken:1", json!({"name": "c", "state": state}));
+
+    world.pass(31);
+    assert!(world.progress().contains("was not ready for 30 s (returned status 502)"), "{}", world.progress());
+}
+
+#[test]
 fn a_volume_without_its_source_fails_the_release_early() {
     let mut world = guarded("1");
     world.release(WEB, "broken:1");
