@@ -15,6 +15,7 @@ mod warnings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     path::Path,
 };
 
@@ -146,9 +147,12 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     manifest::sort(&mut plan.manifests);
     plan.request = base_request(intent, checkout)?;
 
-    // Git is asked together with the registry, whose answers take longest.
+    // Git is asked together with the cluster and the registry, whose answers take longest.
     let directory = checkout.compose.first().map_or(checkout.paths.directory.as_deref(), |it| it.directory());
     let directory = directory.filter(|_| !intent.is_for_names_only);
+    if let Some(directory) = directory.filter(|_| !checkout.compose.is_empty()) {
+        let _ = facts.heads.get(directory.to_owned());
+    }
     let ask_git = |order: Option<&ReleaseOrder>| match order.zip(directory) {
         Some((order, directory)) => commit_of(order, directory, facts),
         None => Ok((String::new(), None)),
@@ -296,17 +300,13 @@ fn plan_compose(
     let (mut order, of_images) = converter.order().unzip();
 
     ask_early(order.as_ref());
+    review_commit(intent, &converter.projects, facts, plan)?;
     let (conversion, images) = converter.convert_with_images(order.as_ref(), &plan.manifests, facts)?;
     let ComposeConversion { objects, warnings, mut steps, variables, mut recordings } = conversion;
     let ComposeConverter { projects, live, hidden, notices, .. } = converter;
 
     plan.notices = notices;
-    for project in steps.newly_isolated.iter().filter(|_| !intent.is_for_names_only) {
-        plan.notices.push(format!(
-            "pods of other namespaces lose access to the project {project}, except through its published ports and \
-             shared networks; that restarts no pod"
-        ));
-    }
+    plan.notices.extend(steps.newly_isolated.iter().filter(|_| !intent.is_for_names_only).map(isolation_notice));
     plan.without_values = inline_values::objects_without(&live);
     plan.is_portable = projects.iter().any(|project| !project.stored.is_on_copepod);
     let mut warnings = ProjectWarnings::of_files(&warnings);
@@ -342,10 +342,10 @@ fn plan_compose(
         pushes::use_builds(&intent.built_pins, &mut seed.pod);
     }
 
-    plan.hazards = steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)).collect();
+    plan.hazards.extend(steps.removed_files.iter().map(|files| removal_hazard(&intent.namespace, files)));
     plan.hazards.extend(projects.iter().flat_map(|project| project.inputs.hazards.iter().cloned()));
     if let ([project], false) = (&projects[..], intent.is_for_names_only) {
-        review_checkout(intent, project, &steps, facts, plan)?;
+        plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
     }
     if let Some(prune) = &mut plan.request.prune {
         prune.keep = steps.idle.iter().filter_map(deletion).map(|kept| kept.place).collect();
@@ -375,20 +375,28 @@ fn plan_compose(
     Ok(order)
 }
 
-/// Adds the hazards of a checkout that is behind the project's releases.
-fn review_checkout(
+/// Adds the hazard of a commit that is behind the project's releases. This comes before the conversion, which each round
+/// of questions would otherwise repeat.
+fn review_commit(
     intent: &DeployIntent,
-    project: &ProjectInput,
-    steps: &ComposeSteps,
+    projects: &[ProjectInput],
     facts: &ProjectFacts,
     plan: &mut DeployPlan,
 ) -> Decided<()> {
+    let ([project], false) = (projects, intent.is_for_names_only) else { return Ok(()) };
+
     plan.start = if intent.start.is_some() { intent.start.clone() } else { DeployStart::of(project, facts)? };
     if let Some(start) = &plan.start {
         plan.hazards.extend(stale::revert_hazard(project, start, facts)?);
     }
-    plan.hazards.extend(stale::deletion_hazards(project, &steps.obsolete, &plan.manifests, facts)?);
     Ok(())
+}
+
+fn isolation_notice(project: impl Display) -> String {
+    format!(
+        "pods of other namespaces lose access to the project {project}, except through its published ports and shared \
+         networks; that restarts no pod"
+    )
 }
 
 fn removal_hazard(namespace: &str, files: &RemovedFiles) -> Hazard {
