@@ -102,7 +102,7 @@ impl PodEvidence<'_> {
                 "if it has started properly, check the probe in the pod spec".to_owned()
             }
             _ if SiteCheckFailure::of(self.pod).is_some_and(|failure| failure.container == container) => {
-                "its port is open, so look for the error of that request".to_owned()
+                "its port is open, but a request for the site's page fails, so look for that error".to_owned()
             }
             Some(IntOrString::Int(port)) => {
                 format!("it must listen on 0.0.0.0:{port}, or `x-copepod.port` must specify its port")

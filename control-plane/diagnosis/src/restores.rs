@@ -4,9 +4,12 @@ use copepod_api::{
     Key, NodeReadiness, Object, Timestamp,
     backups::NOT_CONNECTED_SINCE_RESTORE,
     json::{list_at, text_at},
+    k8s_openapi::api::core::v1::PersistentVolume,
+    persistent_volumes,
     pushed_images::PushedImage,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS},
     standby::StandbyStatus,
+    volume_copies::VolumeRecord,
     volume_state::ClaimMarks,
 };
 use copepod_controllers::storage::repositories;
@@ -46,7 +49,22 @@ pub fn lost_node_commands(inquiry: &Inquiry<'_>, node: &str, subject: &str) -> S
     let is_absent_since_restore = inquiry.view.object(&Key::new(NODES, "", node)).is_some_and(|node| {
         list_at(node.value(), "status.conditions").iter().any(|it| text_at(it, "reason") == NOT_CONNECTED_SINCE_RESTORE)
     });
-    if is_absent_since_restore { restore } else { format!("`copepod volume promote --node {node}` or {restore}") }
+    if is_absent_since_restore || !has_copies_to_promote(inquiry.view, node) {
+        return restore;
+    }
+    format!("`copepod volume promote --node {node}` or {restore}")
+}
+
+/// Returns whether a schedule saves volumes, or a volume of the node has a standby.
+fn has_copies_to_promote(view: &View, node: &str) -> bool {
+    let has_standby = |volume: &PersistentVolume| {
+        let claim = persistent_volumes::claim_of_volume(volume).and_then(|key| view.object(&key));
+        claim.is_some_and(|claim| StandbyStatus::of(claim).is_some())
+    };
+    let is_on_node = |volume: &PersistentVolume| VolumeRecord::of(volume).is_some_and(|record| record.node == node);
+
+    repositories::latest_with_volumes(view, &|_| true).is_some()
+        || view.list::<PersistentVolume>(None).any(|volume| is_on_node(&volume) && has_standby(&volume))
 }
 
 /// The time of a claim's standby, if that is whole and its node reports.

@@ -262,15 +262,21 @@ fn the_fix_for_a_pod_of_a_lost_node_that_keeps_its_volumes_comes_first() {
 }
 
 #[test]
-fn no_promotion_is_advised_for_a_node_that_is_absent_since_a_restore() {
+fn no_promotion_is_advised_without_a_copy_or_for_a_node_that_is_absent_since_a_restore() {
     let local = json!({"driver": persistent_volumes::LOCAL_PROVISIONER, "volumeHandle": "data"});
     let volume = json!({"spec": {"csi": local, "nodeAffinity": persistent_volumes::affinity_to("n2")}});
 
-    for (reason, is_advised) in [("NodeStatusUnknown", true), ("NotConnectedSinceRestore", false)] {
+    for (reason, saved_volumes, is_advised) in [
+        ("NodeStatusUnknown", "all", true),
+        ("NodeStatusUnknown", "", false),
+        ("NotConnectedSinceRestore", "all", false),
+    ] {
+        let schedule = json!({"spec": {"destination": "/backups/", "volumes": saved_volumes}});
         let silent = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]}});
         let objects = vec![
             object("nodes", "Node", "n2", silent),
             object("persistentvolumes", "PersistentVolume", "data", volume.clone()),
+            object("backupschedules.copepod.io", "BackupSchedule", "nightly", schedule),
         ];
 
         let hint: String = found_by(&|_| true, objects).into_iter().flat_map(|finding| finding.cures).collect();
