@@ -315,10 +315,15 @@ impl AlertLedger {
             return;
         }
 
-        if (alert.severity, current.severity) == (AlertSeverity::Warning, AlertSeverity::Critical) {
+        let change = (std::mem::replace(&mut alert.severity, current.severity), current.severity);
+        if change == (AlertSeverity::Warning, AlertSeverity::Critical) {
             alert.told.clear();
         }
-        alert.severity = current.severity;
+
+        // A site recovers after its cause has gone, so a new diagnosis would blame something else.
+        if change == (AlertSeverity::Critical, AlertSeverity::Warning) && is_site_alert(&alert.name) {
+            return;
+        }
         alert.message = current.message;
         alert.cure = current.cure;
         *updated_at = second;

@@ -165,9 +165,12 @@ fn a_sudden_outage_is_one_notification() {
 fn errors_that_rise_and_fall_are_one_alert_that_is_resolved_at_their_end() {
     for per_minute in [60, 600] {
         let mut shop = Shop::open(per_minute);
-        for answers in [Answers::Some(10), Answers::Errors, Answers::Some(10)] {
+        for answers in [Answers::Some(10), Answers::Errors] {
             shop.pass(300, Pods::Ready, per_minute, answers);
         }
+        let of_outage = shop.ledger.alerts[0].message.clone();
+        shop.pass(300, Pods::Ready, per_minute, Answers::Some(10));
+        assert_eq!(shop.ledger.alerts[0].message, of_outage);
         assert_eq!(shop.sent, ["Warning SiteFailing", "Critical SiteFailing"]);
         assert_eq!(shop.ledger.alerts[0].severity, copepod_problems::AlertSeverity::Warning);
 
