@@ -322,6 +322,7 @@ impl AlertLedger {
 
         // A site recovers after its cause has gone, so a new diagnosis would blame something else.
         if change == (AlertSeverity::Critical, AlertSeverity::Warning) && is_site_alert(&alert.name) {
+            alert.message.insert_str(0, "fewer requests fail now; during the outage: ");
             return;
         }
         alert.message = current.message;

@@ -170,7 +170,7 @@ fn errors_that_rise_and_fall_are_one_alert_that_is_resolved_at_their_end() {
         }
         let of_outage = shop.ledger.alerts[0].message.clone();
         shop.pass(300, Pods::Ready, per_minute, Answers::Some(10));
-        assert_eq!(shop.ledger.alerts[0].message, of_outage);
+        assert_eq!(shop.ledger.alerts[0].message, format!("fewer requests fail now; during the outage: {of_outage}"));
         assert_eq!(shop.sent, ["Warning SiteFailing", "Critical SiteFailing"]);
         assert_eq!(shop.ledger.alerts[0].severity, copepod_problems::AlertSeverity::Warning);
 
