@@ -2,7 +2,7 @@
 //!
 //! The servers know only that a node has no session. After a change of a firewall, or a crash of its agent, its pods keep
 //! accepting writes, and a second copy of them would lose those. So the leader has other nodes probe it, at the moment
-//! of the request. The probes use pod addresses at both ends (`network/src/routing/probe.rs`), so a machine that has only
+//! of the request. The probes go to one of its pod addresses (`network/src/routing/probe.rs`), so a machine that has only
 //! taken over the node's address does not answer them. Silence proves nothing, and so lifts no other hazard.
 
 use std::time::Duration;

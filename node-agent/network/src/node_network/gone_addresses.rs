@@ -12,7 +12,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::ErrorKind,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     pin::pin,
     time::Duration,
@@ -24,7 +23,7 @@ use futures::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
-use tokio::{net::TcpStream, time::Instant};
+use tokio::time::Instant;
 
 use super::aborts::{ConnectionEnd, PeerLoss};
 use crate::{
@@ -42,7 +41,6 @@ const ROUND_RANGES_MAX: usize = 256;
 
 /// The wait after each datagram of a probe or a query.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
-const PROBE_BYTES: u32 = 64;
 
 /// The attempts after an unanswered probe. With that probe's 1.5 s, they last 15 s. Each gets its full time, so an agent
 /// that was paused does not mistake that for silence.
@@ -305,7 +303,7 @@ impl NodeNetwork {
             attempts.push(self.probe(responder, duration / probe::TRIES).boxed());
             for &(port, address) in peers.iter().take(TRIED_PEERS_MAX) {
                 let port = if probed_port == ProbedPort::Closed { probe::PORT } else { port };
-                attempts.push(kernel_answers(SocketAddr::new(address, port)).boxed());
+                attempts.push(probe::kernel_answers(SocketAddr::new(address, port)).boxed());
             }
 
             let mut stage = pin!(tokio::time::sleep(duration));
@@ -320,23 +318,14 @@ impl NodeNetwork {
         false
     }
 
-    /// Whether a machine answers within three times `wait`. A server's kernel rejects the datagram, which is an answer.
-    /// After the first wait, TCP is tried too, because an agent may hang, and a firewall may pass only the API's port.
+    /// Whether a machine answers within three times `wait`. A firewall may pass only a server's API port.
     async fn probe(&self, responder: Responder, wait: Duration) -> bool {
         let (ends, port) = match responder {
             Responder::Node(node) => (self.probe_ends(node), probe::PORT),
             Responder::Server(api) if api.is_ipv4() => ((Ipv4Addr::UNSPECIFIED.into(), api.ip()), api.port()),
             Responder::Server(api) => ((Ipv6Addr::UNSPECIFIED.into(), api.ip()), api.port()),
         };
-        let over_tcp = async {
-            tokio::time::sleep(wait).await;
-            kernel_answers(SocketAddr::new(ends.1, port)).await
-        };
-        tokio::select! {
-            biased;
-            true = over_tcp => true,
-            is_answered = probe::answers(ends, PROBE_BYTES, wait) => is_answered,
-        }
+        probe::machine_answers(ends, port, wait).await
     }
 
     /// The ranges of all other machines, in order.
@@ -380,12 +369,4 @@ fn by_peer(ends: Vec<ConnectionEnd>) -> BTreeMap<IpAddr, Vec<ConnectionEnd>> {
         groups.entry(end.peer.ip()).or_default().push(end);
     }
     groups
-}
-
-/// Whether a connection to the address is accepted or refused.
-async fn kernel_answers(address: SocketAddr) -> bool {
-    match TcpStream::connect(address).await {
-        Ok(_) => true,
-        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
-    }
 }

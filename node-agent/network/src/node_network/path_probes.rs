@@ -16,8 +16,6 @@ use crate::{NetworkCondition, NodeNetwork, node_network::path_kind::PodPathKind,
 /// The wait after each of the three packets of a probe. It allows for a WireGuard handshake and a loaded peer.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-const SMALL_BYTES: u32 = 64;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PathProbeResult {
     Answered,
@@ -65,7 +63,7 @@ impl NodeNetwork {
         join_all(probes).await
     }
 
-    /// Whether the node with this pod range answers a small packet, which takes up to a second and a half.
+    /// Whether the node with this pod range is running, which takes up to a second and a half.
     pub async fn reaches(&self, range: Ipv4Net) -> bool {
         let desired = self.desired.lock().await;
         // Without a path, the packet would take the default route, and a firewall there could answer in its place.
@@ -73,7 +71,8 @@ impl NodeNetwork {
         drop(desired);
 
         let Some(own) = self.range().filter(|_| has_path) else { return false };
-        probe::answers((probe::address(own).into(), probe::address(range).into()), SMALL_BYTES, ANSWER_MAX / 2).await
+        let ends = (probe::address(own).into(), probe::address(range).into());
+        probe::machine_answers(ends, probe::PORT, ANSWER_MAX / 2).await
     }
 
     async fn probe_path(&self, own: Ipv4Net, target: PathProbeTarget, kind: PodPathKind, mtu: u32) -> PathMeasurement {
@@ -115,7 +114,7 @@ async fn probe_sizes(ends: (IpAddr, IpAddr), full: u32) -> PathProbeResult {
     // Only a path that has lost the first large packet is sent small ones.
     let small = async {
         tokio::time::sleep(ANSWER_MAX).await;
-        probe::answers(ends, SMALL_BYTES, ANSWER_MAX / 2).await
+        probe::answers(ends, probe::SMALL_BYTES, ANSWER_MAX / 2).await
     };
     match select(pin!(large), pin!(small)).await {
         Either::Left((true, _)) => PathProbeResult::Answered,

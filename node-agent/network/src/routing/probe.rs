@@ -18,7 +18,10 @@ use copepod_base::{
 };
 use copepod_primitives::cidr::Ipv4Net;
 use socket2::{Domain, Socket, Type};
-use tokio::{net::UdpSocket, time::Instant};
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    time::Instant,
+};
 
 use super::presence::PodPresence;
 
@@ -31,6 +34,9 @@ pub const DEFAULT_MTU: u32 = 1500;
 /// The size of the IP and UDP headers.
 const IPV4_HEADERS: u32 = 28;
 const IPV6_HEADERS: u32 = 48;
+
+/// The size of a probe that any path carries.
+pub const SMALL_BYTES: u32 = 64;
 
 /// The largest probe that is answered: no known link carries more.
 const PACKET: usize = 65_535;
@@ -131,6 +137,30 @@ async fn respond(socket: UdpSocket, presence: Option<Arc<PodPresence>>) {
 pub async fn any_answers(from: Ipv4Addr, to: Vec<Ipv4Addr>, mtu: u32) -> bool {
     let probes = to.into_iter().map(|to| answers((from.into(), to.into()), mtu, ANSWER_MAX));
     futures::future::join_all(probes).await.contains(&true)
+}
+
+/// Whether a machine runs, even if its agent does not. This takes up to three times `wait`.
+///
+/// After the first wait, it also connects to a TCP port. An agent that hangs answers no datagram, and without an agent,
+/// the kernel rejects only one datagram per second from each sender (`icmp_ratelimit`). It does not limit TCP resets.
+pub async fn machine_answers(ends: (IpAddr, IpAddr), tcp_port: u16, wait: Duration) -> bool {
+    let over_tcp = async {
+        tokio::time::sleep(wait).await;
+        kernel_answers(SocketAddr::new(ends.1, tcp_port)).await
+    };
+    tokio::select! {
+        biased;
+        true = over_tcp => true,
+        is_answered = answers(ends, SMALL_BYTES, wait) => is_answered,
+    }
+}
+
+/// Whether a connection to the address is accepted or refused.
+pub async fn kernel_answers(address: SocketAddr) -> bool {
+    match TcpStream::connect(address).await {
+        Ok(_) => true,
+        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+    }
 }
 
 /// Whether a packet of this size gets an answer.

@@ -176,3 +176,18 @@ fn a_node_that_has_not_noticed_a_partition_learns_that_its_peer_has_given_up() {
     two.abort_dead_connections(&[&one]);
     assert_aborted(&mut waiting);
 }
+
+#[test]
+#[ignore = "needs root, ip, nft"]
+fn a_machine_that_answers_no_datagram_counts_as_running_until_it_is_off() {
+    let (one, two, _outside) = two_nodes();
+    let (range, _) = two.as_peer();
+    let is_running = || one.with(async move |network| network.reaches(range).await);
+
+    // This is how a hung agent looks, and a dead one once the kernel has used up its allowance of ICMP errors.
+    filter(&two, "prerouting", "udp dport 8471 drop;");
+    assert!(is_running());
+
+    two.space.sh("ip link set eth0 down");
+    assert!(!is_running());
+}

@@ -334,7 +334,7 @@ impl NetnsNode {
         self.with(async move |network| network.set_nodes(Some(own), &peers).await).unwrap();
     }
 
-    fn as_peer(&self) -> (Ipv4Net, Ipv4Addr) {
+    pub fn as_peer(&self) -> (Ipv4Net, Ipv4Addr) {
         (Ipv4Net::new_assert(Ipv4Addr::new(10, 244, self.number, 0), 24), self.address)
     }
 
