@@ -42,23 +42,42 @@ class Headline:
     peer: str = "{head[2]}: {row[2]}"
 
 
+def deploy_headline(row: str, title: str) -> Headline:
+    return Headline("builds", row, title, peer="A registry and Swarm on {head[3]}: {row[3]}")
+
+
 HEADLINES = [
+    deploy_headline("changed dependency at 20 Mbit/s, PyPI", "Deploy an upgraded Python package at 20 Mbit/s"),
+    deploy_headline("bytes of the changed dependency at 20 Mbit/s, PyPI", "Traffic of that deploy"),
+    deploy_headline("changed dependency at 20 Mbit/s, npm", "Deploy an upgraded npm package at 20 Mbit/s"),
+    deploy_headline("bytes of the changed dependency at 20 Mbit/s, npm", "Traffic of that deploy"),
+    deploy_headline("edit at 20 Mbit/s", "Build and deploy an edit at 20 Mbit/s"),
+    deploy_headline("first deploy at 20 Mbit/s, full base", "First deploy at 20 Mbit/s, on a base of 1 GB"),
+    deploy_headline("first deploy at 20 Mbit/s, slim base", "First deploy at 20 Mbit/s, on a base of 120 MB"),
+    deploy_headline(
+        "first deploy at 20 Mbit/s, slim base that the peer's registry has",
+        "The same if Swarm's registry already has the base",
+    ),
+    deploy_headline("changed dependency on a fast link, PyPI", "Deploy an upgraded Python package on a fast link"),
+    deploy_headline("changed dependency on a fast link, npm", "Deploy an upgraded npm package on a fast link"),
+    deploy_headline("first deploy on a fast link, full base", "First deploy on a fast link, on a base of 1 GB"),
+    deploy_headline("first deploy on a fast link, slim base", "First deploy on a fast link, on a base of 120 MB"),
     Headline(
-        "builds",
+        "edits",
         "edit, containerd store",
         "From an edit to a healthy container, with an image of 500 MB",
         peer="A registry and Swarm on {head[3]}: {row[3]}",
     ),
     Headline(
-        "builds",
+        "edits",
         "edit, classic store",
         "The same with Docker's classic image store",
         peer="A registry and Swarm on {head[3]}: {row[3]}",
     ),
     Headline(
-        "builds",
+        "edits",
         "first deploy at 20 Mbit/s, containerd store",
-        "The first deploy of that image, at 20 Mbit/s",
+        "The first deploy of that image at 20 Mbit/s, if its base is in no registry",
         peer="Push and pull with {head[3]}: {row[3]}",
     ),
     Headline(
@@ -86,10 +105,21 @@ HEADLINES = [
     Headline("gateway", "https:64", "HTTPS requests per CPU second", own="{row[3]}", peer="nginx: {row[1]}"),
     Headline("api", "create", "Create objects, 64 at a time"),
     Headline("api", "GET of different objects", "Read objects, 64 at a time"),
+    Headline(
+        "api",
+        "a write reaches 200 watchers",
+        "Server CPU time for a write that reaches 200 watchers",
+        own="{row[4]}",
+        peer="{head[2]}: {row[5]}",
+    ),
+    *(
+        Headline("streams", row, f"{{head[0]}} through {row}", peer="{head[2]} over TLS: {row[2]}")
+        for row in ("`exec` with input", "`exec` with output", "`cp` into a container", "`cp` out of a container")
+    ),
 ]
 
 # These parts also fail if they only miss a goal, which leaves their figures valid. Other failures leave no table.
-PARTS_WITH_GOALS = ("builds",)
+PARTS_WITH_GOALS = ("builds", "edits")
 
 # The parts in the manual's compatibility table, with what they test. Their results have a line from `part.passed_of`.
 SUITES = {

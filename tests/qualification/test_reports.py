@@ -40,10 +40,12 @@ class Pages(unittest.TestCase):
         self.assertEqual(pages.read_results(page), first | second)
 
     def test_a_headline_has_the_figures_of_its_row_and_no_commit(self) -> None:
-        text = table(["Workload", "Copepod", "Peer 3"], [["create", "9/s", "1/s"], [GETS, "8/s", "2/s"]])
+        watch = ["a write reaches 200 watchers", "5 ms", "6 ms", "1.2 ×", "3 µs", "4 µs"]
+        text = table(["Workload", "Copepod", "Peer 3"], [["create", "9/s", "1/s"], [GETS, "8/s", "2/s"], watch])
         rows = pages.benchmarks({"api": Outcome("1.0, commit 1", "passed", text)}).splitlines()[2:]
         self.assertEqual(
-            [row.split(" | ", 1)[1] for row in rows], ["9/s | Peer 3: 1/s | 1.0 |", "8/s | Peer 3: 2/s | 1.0 |"]
+            [row.split(" | ", 1)[1] for row in rows],
+            ["9/s | Peer 3: 1/s | 1.0 |", "8/s | Peer 3: 2/s | 1.0 |", "3 µs | Peer 3: 4 µs | 1.0 |"],
         )
 
         with self.assertRaisesRegex(ValueError, GETS):

@@ -27,6 +27,9 @@ ADVICE = "run `tests/programs unpack docker`, and put `tests/programs run docker
 PROGRAMS = ("docker", "dockerd", "docker-init", "containerd", "runc", "iptables", "ip")
 CGROUPS = Path("/sys/fs/cgroup")
 
+# In the engine's own network namespace.
+TLS_ADDRESS = "127.0.0.1:2376"
+
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child")
 
 # Plugins and containerd's shims have fixed paths in /run, so the engine gets an empty one.
@@ -49,8 +52,13 @@ grpc.address = "{directory}/containerd.sock"
 @dataclass(frozen=True)
 class Engine:
     directory: Path
-    # The network namespace in which the engine pulls images and publishes ports.
-    network: Path
+    # The process that has created the engine's namespaces.
+    pid: int
+
+    @property
+    def network(self) -> Path:
+        """The network namespace in which the engine pulls images and publishes ports."""
+        return Path(f"/proc/{self.pid}/ns/net")
 
     @property
     def host(self) -> str:
@@ -91,17 +99,22 @@ def require_programs(*others: str) -> None:
 
 
 @contextmanager
-def engine(log: Path, *http_registries: str, has_containerd_store: bool = False) -> Iterator[Engine]:
-    """Starts an engine, and afterwards removes it with all its containers and data."""
+def engine(
+    log: Path, *http_registries: str, has_containerd_store: bool = False, certificates: Path | None = None
+) -> Iterator[Engine]:
+    """Starts an engine, and afterwards removes it with all its containers and data.
+
+    With `certificates`, a directory like Docker's `DOCKER_CERT_PATH`, it also listens at `TLS_ADDRESS`.
+    """
     require_programs()
 
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="docker-", dir="/var/tmp")))
-        write_configuration(directory, http_registries, has_containerd_store)
+        write_configuration(directory, http_registries, has_containerd_store, certificates)
         stack.callback(wait_for, "Docker's containers to end", lambda: remove_cgroups(directory.name))
 
         process = stack.enter_context(running([*UNSHARE, "docker-init", "--", "sh", "-ec", START, "-", directory], log))
-        started = Engine(directory, Path(f"/proc/{process.pid}/ns/net"))
+        started = Engine(directory, process.pid)
         wait_for("Docker's socket", lambda: process.poll() is not None or (directory / "docker.sock").exists())
 
         # The socket exists early, and this request waits until the daemon serves it.
@@ -112,9 +125,12 @@ def engine(log: Path, *http_registries: str, has_containerd_store: bool = False)
         yield started
 
 
-def write_configuration(directory: Path, http_registries: tuple[str, ...], has_containerd_store: bool) -> None:
+def write_configuration(
+    directory: Path, http_registries: tuple[str, ...], has_containerd_store: bool, certificates: Path | None
+) -> None:
+    hosts = [f"unix://{directory}/docker.sock"]
     daemon = {
-        "hosts": [f"unix://{directory}/docker.sock"],
+        "hosts": hosts,
         "group": "root",
         "data-root": f"{directory}/data",
         "exec-root": f"{directory}/exec",
@@ -127,6 +143,10 @@ def write_configuration(directory: Path, http_registries: tuple[str, ...], has_c
         # The default pools have room for only about 30 networks.
         "default-address-pools": [{"base": "172.20.0.0/16", "size": 24}],
     }
+    if certificates:
+        hosts.append(f"tcp://{TLS_ADDRESS}")
+        files = {"tlscacert": "ca.pem", "tlscert": "cert.pem", "tlskey": "key.pem"}
+        daemon |= {"tlsverify": True, **{key: str(certificates / file) for key, file in files.items()}}
     (directory / "daemon.json").write_text(json.dumps(daemon))
     (directory / "containerd.toml").write_text(CONTAINERD_CONFIG.format(directory=directory))
 

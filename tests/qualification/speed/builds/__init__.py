@@ -1,1 +1,1 @@
-"""From an edit to a healthy container, beside a registry with Swarm and beside Compose."""
+"""Deploys and file transfers from a laptop, beside Docker with a registry, Swarm or Compose."""

@@ -25,10 +25,16 @@ def import_base(engine: Engine, name: str, hello: Path, n_bytes: int, n_copies: 
     with subprocess.Popen(command, env=engine.environment, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
         with tarfile.open(fileobj=process.stdin, mode="w|", dereference=True) as archive:
             archive.add(hello, "hello")
-            for program in ("wget", "cat"):
-                archive.add(shutil.which("busybox") or "busybox", f"bin/{program}")
+            archive.add(shutil.which("busybox") or "busybox", "bin/busybox")
+            for program in ("cat", "dd", "rm", "sh", "tar", "test", "wget"):
+                link = tarfile.TarInfo(f"bin/{program}")
+                link.type = tarfile.SYMTYPE
+                link.linkname = "busybox"
+                archive.addfile(link)
 
-            files = sample_files.sample(n_bytes)
+            # Otherwise a delta could find the sources in the base.
+            sources = set(sample_files.sample(SOURCES_BYTES))
+            files = [file for file in sample_files.sample(n_bytes) if file not in sources] if n_bytes else []
             for copy in range(n_copies):
                 for file, _ in files:
                     archive.add(file, f"copy-{copy}{file}")
@@ -43,12 +49,15 @@ class Checkout:
     services: tuple[str, ...]
 
     @staticmethod
-    def create(directory: Path, base: str, services: tuple[str, ...] = ("web",)) -> "Checkout":
+    def create(
+        directory: Path, base: str, services: tuple[str, ...] = ("web",), has_packages: bool = False
+    ) -> "Checkout":
         (directory / "sources").mkdir(parents=True)
         for number, (file, _) in enumerate(sample_files.sample(SOURCES_BYTES)):
             shutil.copyfile(file, directory / f"sources/{number}")
 
-        (directory / "Dockerfile").write_text(f'FROM {base}\nCOPY sources /sources\nCMD ["/hello"]\n')
+        packages = "ADD packages.tar /\n" if has_packages else ""
+        (directory / "Dockerfile").write_text(f'FROM {base}\n{packages}COPY sources /sources\nCMD ["/hello"]\n')
         service = {"build": ".", "expose": ["8080"], "healthcheck": CHECK}
         (directory / "compose.yaml").write_text(json.dumps({"services": dict.fromkeys(services, service)}))
 
@@ -63,6 +72,10 @@ class Checkout:
     @property
     def version(self) -> str:
         return (self.directory / EDITED).read_text()
+
+    def install(self, packages: Path) -> None:
+        """Stands in for the step of a build that installs dependencies, because the engine has no network."""
+        shutil.copy2(packages, self.directory / "packages.tar")
 
     def edit(self) -> None:
         (self.directory / EDITED).write_text(uuid.uuid4().hex)

@@ -22,6 +22,9 @@ class Slowness:
     round_trip_seconds: float
 
 
+SLOW_LINK = Slowness(bits_per_second=20e6, round_trip_seconds=0.1)
+
+
 @dataclass
 class Direction:
     """One direction of the link, which all connections share."""
@@ -61,6 +64,11 @@ class Link:
     # Where clients connect to.
     address: str
     upward: Direction
+    downward: Direction
+
+    @property
+    def n_bytes(self) -> int:
+        return self.upward.n_bytes + self.downward.n_bytes
 
 
 @contextmanager
@@ -90,7 +98,7 @@ def link(near: Path, far: Path, server: str, slowness: Slowness | None = None) -
     with listener:
         threading.Thread(target=accept, daemon=True).start()
         try:
-            yield Link(f"127.0.0.1:{listener.getsockname()[1]}", upward)
+            yield Link(f"127.0.0.1:{listener.getsockname()[1]}", upward, downward)
         finally:
             listener.shutdown(socket.SHUT_RDWR)
 

@@ -1,220 +1,194 @@
-"""The part `builds`: deploys edits of an application with a large image, with each of Docker's image stores."""
+"""The part `builds`: deploys applications with real dependencies over a slow and a fast link, beside Swarm.
 
-import os
-import statistics
-import subprocess
+Each side goes through the same history on a new machine: a first deploy, an upgraded dependency, and edits.
+"""
+
 import tempfile
-import time
-from collections.abc import Callable
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from qualification.docker.engine import Engine, engine, require_programs
-from qualification.docker.images import ADDRESS
+from qualification.docker.images import REGISTRY as BASE_REGISTRY
 from qualification.lab import Failure, compile_hello
-from qualification.part import Context, Result, table
+from qualification.part import Context, Result
 from qualification.speed.builds import sides
 from qualification.speed.builds.application import Checkout, import_base
-from qualification.speed.builds.link import Link, Slowness, link
-from qualification.speed.builds.sides import REGISTRY, CopepodDeploys, RegistryDeploys
-from qualification.speed.figures import Figure, Figures, compared, in_turn
-from qualification.speed.processes import network, version_of
+from qualification.speed.builds.comparison import Comparison, Rounds, report, timed, with_rounds
+from qualification.speed.builds.link import SLOW_LINK, Slowness, link
+from qualification.speed.builds.packages import MARKER, NPM, PYPI, Packages
+from qualification.speed.builds.sides import REGISTRY, RemoteSwarm
+from qualification.speed.figures import Figures, in_turn
 
-STORES = {"classic": False, "containerd": True}
-ROWS = (*STORES, "edit", "first", "slow")
-
-BASE_BYTES = 500_000_000
-LARGE_BASE_COPIES = 4
-SLOW_LINK = Slowness(bits_per_second=20e6, round_trip_seconds=0.1)
-
-# How long both sides may clean up after one step before the next is timed.
-SETTLE_SECONDS = 1
-
-# An edit takes only seconds, and its time varies by as much as the goals allow.
-EDITS_PER_ROUND = 3
-
-Rounds = list[Figures]
+PEER = "registry and Swarm"
 
 
 @dataclass(frozen=True)
-class Comparison:
-    title: str
-    peer_name: str
-    own: Rounds
-    peer: Rounds
-    # The least ratio that passes, if there is a goal.
-    goal: float | None
-    what: str = "time"
+class Application:
+    packages: Packages
+    base_name: str
+    base_bytes: int
+    # For the first deploy over the slow link.
+    goal: float
 
     @property
-    def is_met(self) -> bool:
-        ratios = (peer[self.what].value / own[self.what].value for own, peer in zip(self.own, self.peer, strict=True))
-        return self.goal is None or statistics.median(ratios) >= self.goal
+    def base(self) -> str:
+        return f"{BASE_REGISTRY}/{self.base_name}:1"
 
-    def row(self, store: str) -> list[str]:
-        own, peer, ratio = compared(self.own, self.peer, self.what)
-        goal = "–" if self.goal is None else f"{self.goal:.2f} ×"
-        return [f"{self.title}, {store} store", own, self.peer_name, peer, ratio, goal]
+
+SLIM = Application(PYPI, "slim", 120_000_000, goal=1.7)
+FULL = Application(NPM, "full", 1_000_000_000, goal=5)
 
 
 @dataclass(frozen=True)
-class Laptop:
-    """An engine that has the base image, and the directory of the checkouts."""
+class History:
+    """The deploys of one application from one laptop. The name of each figure begins with its step."""
 
     context: Context
-    engine: Engine
-    has_containerd_store: bool
-    directory: Path
-    hello: Path
+    laptop: Engine
+    # The files of the registry that has the base images.
+    bases: Path
+    application: Application
+    checkout: Checkout
+    slowness: Slowness | None
+    n_edits: int
+
+    def of_copepod(self) -> Figures:
+        packages = self.application.packages
+        with (
+            sides.new_cluster(self.context, f"--mirror={BASE_REGISTRY}=http://{BASE_REGISTRY}") as (lab, site),
+            sides.base_registry(site, self.bases, self.context.work / "registry.log"),
+            sides.copepod_deploys(lab, site, self.laptop, self.laptop.network, self.slowness) as side,
+        ):
+            figures: Figures = {}
+            for step, requirement in (("first", packages.old), ("dependency", packages.new)):
+                self.build(requirement)
+                figures |= of_step(step, timed(lambda: side.deploy(self.checkout), side.link))
+                if side.read(self.checkout, "web", MARKER) != requirement:
+                    raise Failure(f"{self.checkout.name} does not run with {requirement}")
+
+            for number in range(self.n_edits):
+                self.checkout.edit()
+                figures |= of_step(f"edit {number}", timed(lambda: side.deploy(self.checkout), side.link))
+                side.check(self.checkout)
+            return figures
+
+    def of_swarm(self) -> Figures:
+        packages = self.application.packages
+        with self.swarm() as side:
+            figures: Figures = {}
+            self.build(packages.old)
+            figures |= of_step("first", timed(lambda: side.create(self.checkout.name), side.link))
+
+            self.build(packages.new)
+            figures |= of_step("dependency", timed(lambda: side.update(self.checkout.name), side.link))
+
+            def build_and_update() -> None:
+                self.laptop.run("build", "--tag", self.checkout.name, self.checkout.directory)
+                side.update(self.checkout.name)
+
+            for number in range(self.n_edits):
+                sides.wait_for_update(side.server, "web")
+                self.checkout.edit()
+                figures |= of_step(f"edit {number}", timed(build_and_update, side.link))
+            return figures
+
+    def of_swarm_with_base(self) -> Figures:
+        """A registry that already has the base, like Docker Hub, receives only the application's layers."""
+        with self.swarm() as side:
+            with link(self.laptop.network, side.server.network, REGISTRY) as fast:
+                RemoteSwarm(self.laptop, side.server, fast).push(self.application.base)
+
+            self.build(self.application.packages.old)
+            return of_step("first", timed(lambda: side.create(self.checkout.name), side.link))
+
+    def build(self, requirement: str) -> None:
+        self.checkout.install(self.application.packages.archive(requirement))
+        self.laptop.run("build", "--tag", self.checkout.name, self.checkout.directory)
+
+    @contextmanager
+    def swarm(self) -> Iterator[RemoteSwarm]:
+        log = self.context.work / "registry.log"
+        with (
+            engine(self.context.work / "dockerd.log", BASE_REGISTRY, has_containerd_store=True) as server,
+            sides.base_registry(server.network, self.bases, log),
+            sides.registry(server.network, log),
+            link(self.laptop.network, server.network, REGISTRY, self.slowness) as uplink,
+        ):
+            sides.init_swarm(server)
+            yield RemoteSwarm(self.laptop, server, uplink)
 
 
 def builds(context: Context) -> Result:
-    selected = context.effort.selected(*ROWS)
-    stores = [store for store in STORES if store in selected] or list(STORES)
-    steps = [step for step in selected if step not in STORES] or ["edit", "first", "slow"]
+    selected = context.effort.selected("slim", "full", "slow", "fast")
+    applications = [it for it in (SLIM, FULL) if it.base_name in selected] or [SLIM, FULL]
+    links = [name for name in ("slow", "fast") if name in selected] or ["slow", "fast"]
     require_programs("busybox", "docker-registry")
     hello = compile_hello(context.work)
 
-    comparisons: list[tuple[str, Comparison]] = []
-    for store in stores:
-        with (
-            tempfile.TemporaryDirectory(prefix="checkouts-", dir="/var/tmp") as directory,
-            engine(context.work / "dockerd.log", has_containerd_store=STORES[store]) as daemon,
-        ):
-            import_base(daemon, "base", hello, context.effort.scaled(BASE_BYTES))
-            laptop = Laptop(context, daemon, STORES[store], Path(directory), hello)
+    comparisons: list[Comparison] = []
+    with (
+        tempfile.TemporaryDirectory(prefix="checkouts-", dir="/var/tmp") as directory,
+        engine(context.work / "dockerd.log", BASE_REGISTRY, has_containerd_store=True) as laptop,
+        sides.base_registry(laptop.network, bases := Path(directory, "bases"), context.work / "registry.log"),
+    ):
+        for application in applications:
+            import_base(laptop, application.base, hello, context.effort.scaled(application.base_bytes))
+            laptop.run("push", application.base)
+            checkout = Checkout.create(Path(directory, application.base_name), application.base, has_packages=True)
 
-            # The first deploys come first, because the other step leaves containers running.
-            if "first" in steps:
-                comparisons.append((store, first_deploy(laptop, "first deploy", None)))
-            if "slow" in steps:
-                comparisons.append((store, first_deploy(laptop, "first deploy at 20 Mbit/s", SLOW_LINK)))
-            if "edit" in steps:
-                comparisons.extend((store, comparison) for comparison in edits(laptop))
+            if "slow" in links:
+                n_edits = context.effort.rounds if application is SLIM else 0
+                comparisons += over_slow_link(
+                    History(context, laptop, bases, application, checkout, SLOW_LINK, n_edits)
+                )
+            if "fast" in links:
+                comparisons += over_fast_link(History(context, laptop, bases, application, checkout, None, 0))
 
-    head = ["Work", "Copepod", "Compared with", f"Docker {version_of('dockerd', '--version')}", "Ratio", "Goal"]
-    rows = [comparison.row(store) for store, comparison in comparisons]
-    return Result(all(comparison.is_met for _, comparison in comparisons), table(head, rows))
-
-
-def timed(command: Callable[[], object], uplink: Link | None = None) -> Figures:
-    os.sync()
-    time.sleep(SETTLE_SECONDS)
-
-    n_earlier = uplink.upward.n_bytes if uplink else 0
-    began = time.monotonic()
-    command()
-
-    figures = {"time": Figure(time.monotonic() - began, "s")}
-    if uplink:
-        figures["bytes"] = Figure((uplink.upward.n_bytes - n_earlier) / 1e6, "MB")
-    return figures
+    return report(comparisons)
 
 
-def with_rounds(context: Context, rounds: int) -> Context:
-    return replace(context, effort=replace(context.effort, rounds=rounds))
-
-
-def timed_deploy(side: CopepodDeploys, checkout: Checkout) -> Figures:
-    figures = timed(lambda: side.deploy(checkout), side.link)
-    side.check(checkout)
-    return figures
-
-
-def first_deploy(laptop: Laptop, title: str, slowness: Slowness | None) -> Comparison:
-    """Each round has a new cluster, or a new registry and second engine. The build is cached."""
-    context = laptop.context
-    checkout = Checkout.create(laptop.directory / ("slow" if slowness else "first"), "base")
-    laptop.engine.run("build", "--tag", checkout.name, checkout.directory)
-
-    def of_copepod() -> Figures:
-        with (
-            sides.new_cluster(context) as (lab, site),
-            sides.copepod_deploys(lab, site, laptop.engine, laptop.engine.network, slowness) as side,
-        ):
-            return timed_deploy(side, checkout)
-
-    def of_registry() -> Figures:
-        with (
-            engine(context.work / "dockerd.log", has_containerd_store=laptop.has_containerd_store) as server,
-            sides.registry(server.network, context.work / "registry.log"),
-            link(laptop.engine.network, server.network, REGISTRY, slowness) as uplink,
-        ):
-            side = RegistryDeploys(laptop.engine, uplink)
-            return timed(lambda: server.run("pull", f"{REGISTRY}/{side.build_and_push(checkout)}"), uplink)
+def over_slow_link(history: History) -> list[Comparison]:
+    application = history.application
+    first = f"first deploy at 20 Mbit/s, {application.base_name} base"
+    dependency = f"changed dependency at 20 Mbit/s, {application.packages.index}"
 
     # The link decides the time, so one round is enough.
-    rounds = 1 if slowness else context.effort.rounds
-    own, peer = in_turn(with_rounds(context, rounds), of_copepod, of_registry)
-    return Comparison(title, "push and pull", own, peer, 1)
+    own, peer = in_turn(with_rounds(history.context, 1), history.of_copepod, history.of_swarm)
+    comparisons = [
+        Comparison(first, PEER, own, peer, application.goal, "first time"),
+        Comparison(f"bytes of the {first}", PEER, own, peer, None, "first bytes"),
+        Comparison(dependency, PEER, own, peer, 5, "dependency time"),
+        Comparison(f"bytes of the {dependency}", PEER, own, peer, 20, "dependency bytes"),
+    ]
+    if application is not SLIM:
+        return comparisons
 
+    def edits(figures: Figures) -> Rounds:
+        return [{what: figures[f"edit {n} {what}"] for what in ("time", "bytes")} for n in range(history.n_edits)]
 
-def edits(laptop: Laptop) -> list[Comparison]:
-    context, daemon = laptop.context, laptop.engine
-    import_base(daemon, "large", laptop.hello, context.effort.scaled(BASE_BYTES), LARGE_BASE_COPIES)
-    one = Checkout.create(laptop.directory / "one", "base")
-    three = Checkout.create(laptop.directory / "three", "base", ("web", "worker", "scheduler"))
-    large = Checkout.create(laptop.directory / "large", "large")
-
-    with ExitStack() as stack:
-        lab, site = stack.enter_context(sides.new_cluster(context))
-        near = stack.enter_context(sides.copepod_deploys(lab, site, daemon, daemon.network))
-        # From this network namespace, the engine cannot reach the client's loopback address.
-        apart = stack.enter_context(sides.copepod_deploys(lab, site, daemon, stack.enter_context(sides.new_network())))
-        swarm = start_swarm(laptop, stack)
-
-        for checkout in (one, three, large):
-            near.deploy(checkout)
-        swarm.create_service(one)
-        sides.compose_up(daemon, one)
-
-        def of_copepod(side: CopepodDeploys, checkout: Checkout) -> Figures:
-            checkout.edit()
-            return timed_deploy(side, checkout)
-
-        def of_swarm() -> Figures:
-            one.edit()
-            figures = timed(lambda: swarm.update_service(one), swarm.link)
-            swarm.wait_for_update()
-            return figures
-
-        def of_compose() -> Figures:
-            one.edit()
-            return timed(lambda: sides.compose_up(daemon, one))
-
-        own, in_swarm, in_compose, with_large, with_three, from_apart = in_turn(
-            with_rounds(context, context.effort.rounds * EDITS_PER_ROUND),
-            lambda: of_copepod(near, one),
-            of_swarm,
-            of_compose,
-            lambda: of_copepod(near, large),
-            lambda: of_copepod(near, three),
-            lambda: of_copepod(apart, one),
-        )
-
-        # The engine has pushed both layers before, but this namespace has only the base.
-        promoted = near.run("image", "push", "one-web", "--from=docker", *near.scope(three))
-        if "1 of 2 layers sent" not in promoted:
-            raise Failure(f"a push to another namespace printed: {promoted}")
-
+    with_base = [history.of_swarm_with_base()]
     return [
-        Comparison("edit", "registry and Swarm", own, in_swarm, 1.1),
-        Comparison("edit beside Compose", "Compose", own, in_compose, 1),
-        Comparison("bytes of an edit", "registry", own, in_swarm, 1 / 1.1, "bytes"),
-        Comparison("edit with a base of 2 GB", "Copepod with 500 MB", with_large, own, 1 / 1.2),
-        Comparison("edit of three services", "Copepod with one", with_three, own, 1 / 1.3),
-        Comparison("edit with a remote engine", "Copepod with a local one", from_apart, own, None),
-        Comparison("bytes with a remote engine", "registry", from_apart, in_swarm, 1 / 1.1, "bytes"),
+        *comparisons,
+        Comparison(f"{first} that the peer's registry has", PEER, own, with_base, None, "first time"),
+        Comparison("edit at 20 Mbit/s", PEER, edits(own[0]), edits(peer[0]), 2),
+        Comparison("bytes of the edit at 20 Mbit/s", PEER, edits(own[0]), edits(peer[0]), None, "bytes"),
     ]
 
 
-def start_swarm(laptop: Laptop, stack: ExitStack) -> RegistryDeploys:
-    """Swarm runs on the engine that builds, so it never has to download an image."""
-    here = laptop.engine.network
-    with network(here):
-        subprocess.run(["ip", "address", "add", f"{ADDRESS}/32", "dev", "lo"], check=True)
-    laptop.engine.run("swarm", "init", "--advertise-addr", ADDRESS, "--listen-addr", ADDRESS)
+def over_fast_link(history: History) -> list[Comparison]:
+    application = history.application
+    # A round with the full base takes about as long as three with the slim one.
+    context = history.context if application is SLIM else with_rounds(history.context, 1)
+    own, peer = in_turn(context, history.of_copepod, history.of_swarm)
+    return [
+        Comparison(f"first deploy on a fast link, {application.base_name} base", PEER, own, peer, 1, "first time"),
+        Comparison(
+            f"changed dependency on a fast link, {application.packages.index}", PEER, own, peer, 1, "dependency time"
+        ),
+    ]
 
-    stack.enter_context(sides.registry(here, laptop.context.work / "registry.log"))
-    return RegistryDeploys(laptop.engine, stack.enter_context(link(here, here, REGISTRY)))
+
+def of_step(step: str, figures: Figures) -> Figures:
+    return {f"{step} {what}": figure for what, figure in figures.items()}

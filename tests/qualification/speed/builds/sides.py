@@ -6,12 +6,15 @@ import re
 import socket
 import subprocess
 import tempfile
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from qualification.docker.engine import Engine
+from qualification.docker.images import ADDRESS
+from qualification.docker.images import REGISTRY as BASE_REGISTRY
 from qualification.lab import Failure, Lab, cluster, wait_for
 from qualification.part import Context
 from qualification.speed.api_client import ApiClient
@@ -41,8 +44,11 @@ class CopepodDeploys:
 
     def check(self, checkout: Checkout) -> None:
         for service in checkout.services:
-            if self.run("exec", *self.scope(checkout), service, "--", "cat", f"/{EDITED}") != checkout.version:
+            if self.read(checkout, service, EDITED) != checkout.version:
                 raise Failure(f"{service} of {checkout.name} does not run the edit")
+
+    def read(self, checkout: Checkout, service: str, file: str) -> str:
+        return self.run("exec", *self.scope(checkout), service, "--", "cat", f"/{file}")
 
     def scope(self, checkout: Checkout) -> list[str]:
         return ["--namespace", checkout.name]
@@ -69,9 +75,9 @@ def new_network() -> Iterator[Path]:
 
 
 @contextmanager
-def new_cluster(context: Context) -> Iterator[tuple[Lab, Path]]:
+def new_cluster(context: Context, *more_flags: str) -> Iterator[tuple[Lab, Path]]:
     """Yields a cluster of one node without images, and the network namespace from which it is reached."""
-    flags = ["--servers=1", "--nodes=1", "--separate-images"]
+    flags = ["--servers=1", "--nodes=1", "--separate-images", *more_flags]
     with new_network() as site, network(site), cluster(context.copepod, context.effort.lab("qbuild"), *flags) as lab:
         yield lab, site
 
@@ -95,19 +101,80 @@ def copepod_deploys(
 @contextmanager
 def registry(namespace: Path, log: Path) -> Iterator[None]:
     """Runs an empty registry of the Distribution project at `REGISTRY`."""
-    with tempfile.TemporaryDirectory(prefix="registry-", dir="/var/tmp") as directory, network(namespace):
-        storage = {"filesystem": {"rootdirectory": directory}}
-        settings = Path(directory, "config.yml")
-        settings.write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": REGISTRY}}))
+    with (
+        tempfile.TemporaryDirectory(prefix="registry-", dir="/var/tmp") as directory,
+        serve_registry(namespace, REGISTRY, Path(directory), log),
+    ):
+        yield
 
-        def is_listening() -> bool:
-            host, _, port = REGISTRY.partition(":")
-            with socket.socket() as probe:
-                return probe.connect_ex((host, int(port))) == 0
 
-        with running(["docker-registry", "serve", settings], log):
-            wait_for("the registry", is_listening)
-            yield
+@contextmanager
+def base_registry(namespace: Path, directory: Path, log: Path) -> Iterator[None]:
+    """Stands in for a public registry. Every network namespace gets a server with the same address and files."""
+    add_address(namespace)
+    directory.mkdir(exist_ok=True)
+    with serve_registry(namespace, BASE_REGISTRY, directory, log):
+        yield
+
+
+@contextmanager
+def serve_registry(namespace: Path, address: str, directory: Path, log: Path) -> Iterator[None]:
+    storage = {"filesystem": {"rootdirectory": str(directory)}}
+    settings = directory / "config.yml"
+    settings.write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": address}}))
+
+    def is_listening() -> bool:
+        host, _, port = address.partition(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
+
+    with network(namespace), running(["docker-registry", "serve", settings], log):
+        wait_for("the registry", is_listening)
+        yield
+
+
+def add_address(namespace: Path) -> None:
+    with network(namespace):
+        subprocess.run(["ip", "address", "replace", f"{ADDRESS}/32", "dev", "lo"], check=True)
+
+
+def init_swarm(engine: Engine) -> None:
+    add_address(engine.network)
+    engine.run("swarm", "init", "--advertise-addr", ADDRESS, "--listen-addr", ADDRESS)
+
+
+def wait_for_update(engine: Engine, service: str) -> None:
+    state = ["service", "inspect", "--format={{.UpdateStatus.State}}", service]
+    wait_for("Swarm's update", lambda: engine.run(*state).strip() == "completed")
+
+
+@dataclass(frozen=True)
+class RemoteSwarm:
+    """Swarm and its registry share a machine. Only the push crosses the link."""
+
+    laptop: Engine
+    server: Engine
+    link: Link
+
+    def push(self, image: str) -> str:
+        """Returns the name by which the server pulls the laptop's image."""
+        name = f"web:{uuid.uuid4().hex}"
+        self.laptop.run("tag", image, f"{self.link.address}/{name}")
+        self.laptop.run("push", f"{self.link.address}/{name}")
+        return f"{REGISTRY}/{name}"
+
+    def create(self, image: str) -> None:
+        check = [f"--health-cmd={' '.join(CHECK['test'][1:])}", f"--health-interval={CHECK['interval']}"]
+        self.until_healthy("create", "--name=web", "--update-order=start-first", *check, self.push(image))
+
+    def update(self, image: str) -> None:
+        self.until_healthy("update", f"--image={self.push(image)}", "web")
+
+    def until_healthy(self, verb: str, *arguments: str) -> None:
+        """Swarm's own command would monitor the container for five more seconds."""
+        healthy = Docker(self.server, self.server.directory).watch(has_checks=True)
+        self.server.run("service", verb, "--detach", *arguments)
+        time_when_up(healthy, set(), 1)
 
 
 @dataclass(frozen=True)
@@ -139,10 +206,6 @@ class RegistryDeploys:
         image = f"{self.link.address}/{self.build_and_push(checkout)}"
         self.engine.run("service", "update", "--detach", "--image", image, "swarm_web")
         time_when_up(healthy, set(), 1)
-
-    def wait_for_update(self) -> None:
-        state = ["service", "inspect", "--format={{.UpdateStatus.State}}", "swarm_web"]
-        wait_for("Swarm's update", lambda: self.engine.run(*state).strip() == "completed")
 
 
 def compose_up(engine: Engine, checkout: Checkout) -> None:
