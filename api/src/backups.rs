@@ -85,6 +85,9 @@ pub struct BackupScheduleSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupScheduleOptions {
+    /// All backups of this period are kept too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub keep_seconds: u32,
     #[serde(skip_serializing_if = "is_default")]
     pub keep_hourly: u32,
     #[serde(skip_serializing_if = "is_default")]

@@ -108,6 +108,12 @@ pub enum Gate {
     HostPathBackups,
     /// A schedule can write to S3 without a password. A leader of 0.5.0 would refuse to take its backups.
     UnencryptedBuckets,
+    /// A push can send deltas and inline blobs, and have a node pull base layers. An agent of 0.5.0 can do none of that.
+    SmallerPushes,
+    /// A receiver can ask for messages about releases. A leader of 0.5.0 would find it invalid, and send it no alerts.
+    ReleaseMessages,
+    /// A schedule can keep all backups of a period. A leader of 0.5.0 would drop the field, and reject the seal.
+    RetentionPeriods,
 }
 
 impl Gate {
@@ -126,6 +132,9 @@ impl Gate {
         Gate::ReviewedMounts,
         Gate::HostPathBackups,
         Gate::UnencryptedBuckets,
+        Gate::SmallerPushes,
+        Gate::ReleaseMessages,
+        Gate::RetentionPeriods,
     ];
 
     /// The level of the first release that has the new behaviour.
@@ -134,6 +143,9 @@ impl Gate {
             Gate::EncryptedSubnets => ClusterLevel(6),
             Gate::HostPathBackups => ClusterLevel(6),
             Gate::UnencryptedBuckets => ClusterLevel(6),
+            Gate::SmallerPushes => ClusterLevel(6),
+            Gate::ReleaseMessages => ClusterLevel(6),
+            Gate::RetentionPeriods => ClusterLevel(6),
             Gate::SingleReplicaMoves => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),

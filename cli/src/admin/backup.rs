@@ -24,7 +24,9 @@ use copepod_base::{AtomicFile, Durability};
 use copepod_client::{
     connection::{Global, connect},
     error::{CliError, CliResult, ErrorContext},
-    verbs::admin::backups::{self, BackupOptionArgs, RepositoryArgs, ScheduleCommand, password_needed, selector},
+    verbs::admin::backups::{
+        self, BackupOptionArgs, KeepValue, RepositoryArgs, ScheduleCommand, password_needed, selector,
+    },
 };
 use copepod_control_plane::BackupSummary;
 use k8s_openapi::api::core::v1::Namespace;
@@ -54,10 +56,11 @@ pub struct Backup {
     #[arg(long, value_name = "SELECTOR", default_value = "all")]
     volumes: String,
     /// After a backup to a repository, keep the newest N backups with the same selector and N good copies of each PVC,
-    /// and delete older ones that no other --keep flag retains. The last good copy of a deleted PVC is also kept
-    /// [default: keep all; with only other --keep flags, the omitted numbers are those of a new schedule]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    keep: Option<u32>,
+    /// or all backups of a duration such as 3d, and delete older ones that no other --keep flag retains. The last good
+    /// copy of a deleted PVC is also kept [default: keep all; with only other --keep flags, the omitted numbers are those
+    /// of a new schedule]
+    #[arg(long, value_name = "N|DURATION", value_parser = KeepValue::parse_positive)]
+    keep: Vec<KeepValue>,
     #[command(flatten)]
     options: BackupOptionArgs,
     /// Read and store all data again, instead of only the changes
@@ -165,7 +168,7 @@ fn back_up(cluster: &RemoteCluster, backup: &Backup, scope: &BackupScope) -> Cli
     if is_repository(path) {
         return to_repository(cluster, backup, path, scope);
     }
-    if backup.keep.is_some() || backup.options.has_tiers() {
+    if !backup.keep.is_empty() || backup.options.has_tiers() {
         return Err(CliError::new(format!("--keep needs a repository, and {} is a file", path.display()))
             .hint("add a trailing slash for a directory"));
     }
@@ -276,9 +279,10 @@ fn to_repository(cluster: &RemoteCluster, backup: &Backup, path: &Path, scope: &
 fn prune(repository: &BackupRepository, backup: &Backup, id: &str) -> CliResult {
     const FAILURE: &str = "the backup was written, but old backups could not be deleted";
 
-    let Some((last, tiers)) = backup.options.manual_retention(backup.keep) else { return Ok(()) };
+    let Some((last, tiers)) = backup.options.manual_retention(&backup.keep) else { return Ok(()) };
     let [hourly, daily, weekly] = tiers.map(|count| count as usize);
-    let retention = BackupRetention { last: last as usize, hourly, daily, weekly };
+    let period = std::time::Duration::from_secs(KeepValue::seconds_of(&backup.keep).unwrap_or(0).into());
+    let retention = BackupRetention { last: last as usize, period, hourly, daily, weekly };
 
     for line in repository.prune(id, retention, Timestamp::now()).context(FAILURE)?.lines() {
         eprintln!("{line}");

@@ -37,6 +37,9 @@ pub struct SavedVolume {
     /// When its files were captured. Version 0.3.0 and before recorded only the start of the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken: Option<Timestamp>,
+    /// How long its pods were paused for the capture, if they were.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause_millis: Option<u64>,
     /// Why the backup does not have its data.
     pub failure: Option<String>,
     pub totals: TreeTotals,

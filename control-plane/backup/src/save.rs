@@ -112,6 +112,8 @@ pub(crate) struct KnownContent {
     pub chunks: HashMap<ContentId, (u32, PackRange)>,
     /// The offsets and ids of the chunks of files, by fingerprint.
     pub files: HashMap<ContentId, Vec<(u64, ContentId)>>,
+    /// The `placement_id` of chunks, by which the node recognises a file that is rewritten in place.
+    pub placements: Vec<ContentId>,
 }
 
 /// Where the records of one volume go.
@@ -151,6 +153,7 @@ struct VolumeGroup {
     answered: Timestamp,
     /// When the node captured the volumes.
     taken: Option<Timestamp>,
+    pause_millis: Option<u64>,
 }
 
 /// Saves the volumes of one backup.
@@ -226,9 +229,9 @@ impl<'a> VolumeSaver<'a> {
         let known_of = |volume| self.chunks.as_ref().map(|chunks| chunks.known_content(volume)).unwrap_or_default();
         let known: VecDeque<KnownContent> = left[..n_volumes].iter().map(known_of).collect();
         for known in &known {
-            tell(&mut link, known.chunks.keys().chain(known.files.keys()))?;
+            tell(&mut link, known.chunks.keys().chain(known.files.keys()).chain(&known.placements))?;
         }
-        Ok(VolumeGroup { link, node, known, awaits_ahead: deduplicates, answered, taken: None })
+        Ok(VolumeGroup { link, node, known, awaits_ahead: deduplicates, answered, taken: None, pause_millis: None })
     }
 
     fn receive_ahead(&mut self, group: &mut VolumeGroup, volumes: &mut [SavedVolume]) -> Result<(), Fault> {
@@ -264,6 +267,7 @@ impl<'a> VolumeSaver<'a> {
             if !std::mem::replace(&mut has_begun, true) {
                 // If the node has reported no plausible time, its first tree shows that the capture has happened.
                 volume.taken = Some(*group.taken.get_or_insert_with(Timestamp::now));
+                volume.pause_millis = group.pause_millis;
                 sink.begin(volume).map_err(Fault::Writing)?;
             }
             let of_file = match &record {
@@ -292,11 +296,13 @@ impl<'a> VolumeSaver<'a> {
     }
 
     fn note_times(&mut self, group: &mut VolumeGroup, namespace: &str, document: &[u8]) -> io::Result<()> {
-        let SaveTimes { hook_millis, captured_after_millis } = serde_json::from_slice(document)?;
+        let SaveTimes { hook_millis, captured_after_millis, pause_millis } = serde_json::from_slice(document)?;
         let spent = self.hook_times.entry(namespace.to_owned()).or_default();
         *spent = spent.saturating_add(Duration::from_millis(hook_millis));
 
         if let Some(millis) = captured_after_millis {
+            group.pause_millis = pause_millis;
+
             // A copy with a date in the future would be preferred to all later ones.
             let taken = group.answered.checked_add(Duration::from_millis(millis)).ok();
             group.taken = taken.filter(|taken| *taken <= Timestamp::now());

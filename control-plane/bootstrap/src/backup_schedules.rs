@@ -40,6 +40,7 @@ fn schema() -> Value {
                     "destination": text("The repository: s3://BUCKET/PREFIX, or a directory on the leader."),
                     "volumes": text("The PVCs whose data is saved: all, or a label selector. Empty for none."),
                     "keep": {"type": "integer", "minimum": 0, "description": "How many of the newest backups to keep, and of the good copies of each PVC; 0 keeps all."},
+                    "keepSeconds": count("For how many seconds every backup is kept too."),
                     "keepHourly": count("For how many hours the newest backup of each is kept too."),
                     "keepDaily": count("For how many days the newest backup of each is kept too."),
                     "keepWeekly": count("For how many weeks the newest backup of each is kept too."),

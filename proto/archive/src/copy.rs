@@ -142,7 +142,8 @@ pub(crate) fn read_blocks(
         range.start = extent.start;
         while range.start < extent.end {
             check()?;
-            let length = (extent.end - range.start).min(BLOCK_BYTES) as usize;
+            // Reads end at fixed offsets, so a hole does not change how the data after it is divided.
+            let length = (extent.end - range.start).min(BLOCK_BYTES - range.start % BLOCK_BYTES) as usize;
             let n_read = file.read_at(&mut buffer[..length], range.start)?;
             if n_read == 0 {
                 // It has shrunk.

@@ -52,7 +52,7 @@ pub use record::{
 pub use room::{CopyDisk, FREE_SPACE_ADVICE, RoomClaim, space_difference, space_sum};
 pub use sender::KnownIds;
 pub use sizes::{has_reflinks, space_freed_by, space_of_record};
-pub use snapshot::TreeSnapshot;
+pub use snapshot::{TreeSnapshot, is_block, placement_id};
 pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};
 pub use transfer::{
     CompanionVolume, HostPathFiles, HostPathState, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions,

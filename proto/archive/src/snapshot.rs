@@ -10,12 +10,14 @@
 //! times too. All other files are compared with their copies.
 //!
 //! A settled file that the receiver has needs no copy until it changes. So a receiver that can take them gets such files
-//! before the first pass, straight from the tree (`snapshot/ahead.rs`). If copies of the other files would not fit, it gets
-//! those too, and only the blocks that change afterwards are staged (`snapshot/blocks.rs`).
+//! before the first pass, straight from the tree (`snapshot/ahead.rs`). It also gets the files that are rewritten in
+//! place, and the other large ones if their copies would not fit. Of those, only the blocks that change afterwards are
+//! staged (`snapshot/blocks.rs`).
 
 mod ahead;
 mod blocks;
 mod fanotify;
+mod in_place;
 mod inode_paths;
 mod kept_files;
 mod listing;
@@ -28,7 +30,7 @@ mod watch;
 
 use std::{
     cmp::Reverse,
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs::{File, Metadata},
     io,
     os::unix::fs::MetadataExt,
@@ -38,6 +40,7 @@ use std::{
 
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, statfs};
 
+pub use self::in_place::{is_block, placement_id};
 pub(crate) use self::{
     blocks::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, FileBlock},
     replay::CapturedBlocks,
@@ -90,6 +93,8 @@ pub struct TreeSnapshot {
     places: Vec<StagingDirectory>,
     has_reflinks: bool,
     known: KnownIds,
+    /// The block size of the changed files that are rewritten in place, by device and inode.
+    in_place: HashMap<(u64, u64), u64>,
     /// Is set if large files are captured block by block.
     blockwise: Option<BlockwiseFiles>,
     /// Versions that are not copied, to leave room for files that are more likely to change.
@@ -122,6 +127,7 @@ impl TreeSnapshot {
             places,
             has_reflinks: false,
             known,
+            in_place: HashMap::new(),
             blockwise: None,
             cold: HashSet::new(),
             space: (0, 0),
@@ -276,7 +282,7 @@ impl TreeSnapshot {
     }
 
     fn is_blockwise(&self, found: &FileStatus) -> bool {
-        self.blockwise.is_some() && found.space() >= BLOCKWISE_BYTES_MIN
+        self.blockwise.as_ref().is_some_and(|blockwise| blockwise.covers(found))
     }
 
     fn needs_whole_copy(&self, found: &FileStatus, version: &ContentId) -> bool {
@@ -324,7 +330,8 @@ impl TreeSnapshot {
             None if is_known => KeptContent::Known,
             None => KeptContent::Live((!is_settled).then(|| checksum(file, check)).transpose()?),
         };
-        let kept = KeptFile { version, is_settled, content, pass, extended: None };
+        let block_kib = self.in_place.get(&(status.device, status.inode)).map(|bytes| (bytes >> 10) as u8);
+        let kept = KeptFile { version, is_settled, content, block_kib, pass, extended: None };
         self.stale.extend(earlier.and_then(|earlier| earlier.staged()).filter(|copy| Some(*copy) != kept.staged()));
         let Some((slot, _)) = before else { return Ok(self.files.add(&status, kept)) };
         self.files.set(slot, kept);

@@ -75,6 +75,9 @@ pub struct SaveTimes {
     /// this is no date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub captured_after_millis: Option<u64>,
+    /// How long the capture paused the volumes' pods, if it did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause_millis: Option<u64>,
 }
 
 /// What a node says first.

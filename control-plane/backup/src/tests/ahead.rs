@@ -91,10 +91,15 @@ fn volumes_are_dated_by_their_capture_and_never_in_the_future() {
             sender.send((greeted, Timestamp::now())).unwrap();
 
             [ahead_of(b"a", 1), ahead_of(b"b", 2)].concat().iter().try_for_each(|record| link.send(record))?;
-            link.send_document(&copepod_archive::SaveTimes { hook_millis: 0, captured_after_millis: reported })?;
+            link.send_document(&copepod_archive::SaveTimes {
+                hook_millis: 0,
+                captured_after_millis: reported,
+                pause_millis: Some(450),
+            })?;
             [tree_of(1, 1), tree_of(1, 2)].concat().iter().try_for_each(|record| link.send(record))
         }));
-        let (id, _) = cluster.save(&repository);
+        let (id, report) = cluster.save(&repository);
+        assert!(report.volumes.iter().all(|volume| volume.pause_millis == Some(450)), "{report:?}");
 
         let (greeted, uploading) = times.recv().unwrap();
         let expected = if reported == Some(0) { greeted..=uploading } else { uploading..=Timestamp::now() };

@@ -33,6 +33,9 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     let stored = stored.map_err(|error| Status::new(409, INVALID_SEAL_REASON, error.to_string()))?;
 
     spec.check(Timestamp::now()).map_err(Status::bad_request)?;
+    if spec.options.keep_seconds > 0 {
+        view.level().require(Gate::RetentionPeriods, "--keep with a duration").map_err(Status::bad_request)?;
+    }
     let no_password = access.no_password;
     let access = access.apply_to(stored.unwrap_or_default(), &spec.destination);
     let mut access = access.map_err(|missing| Status::bad_request(missing.to_string()))?;

@@ -1,6 +1,6 @@
 //! What the check of a schedule and its runs must agree on about the repository.
 
-use std::io;
+use std::{io, time::Duration};
 
 use copepod_api::{
     Key,
@@ -18,6 +18,7 @@ pub(super) fn retention(spec: &BackupScheduleSpec, last: usize) -> BackupRetenti
     let options = &spec.options;
     BackupRetention {
         last,
+        period: Duration::from_secs(options.keep_seconds.into()),
         hourly: options.keep_hourly as usize,
         daily: options.keep_daily as usize,
         weekly: options.keep_weekly as usize,

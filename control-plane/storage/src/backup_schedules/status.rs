@@ -61,7 +61,8 @@ pub(super) fn abridged(items: &[String]) -> String {
     keep_first(items, PROBLEMS_MAX).join("; ")
 }
 
-/// `the state and 3 volumes (1 application-consistent, 2 crash-consistent), with 1.2 MiB of new data`.
+/// `the state and 3 volumes (1 application-consistent, 2 crash-consistent), with 1.2 MiB of new data; the longest
+/// pause of pods was 450 ms`.
 pub(super) fn summary_of(report: &BackupReport) -> String {
     let mut marks = BTreeMap::<&str, usize>::new();
     report.volumes.iter().for_each(|it| *marks.entry(it.totals.consistency().level.as_str()).or_default() += 1);
@@ -74,7 +75,11 @@ pub(super) fn summary_of(report: &BackupReport) -> String {
         n => format!(", and {n} images"),
     };
     let volumes = if report.volumes.len() == 1 { "volume" } else { "volumes" };
-    format!("the state and {} {volumes}{marks}, with {new} of new data{images}", report.volumes.len())
+    let pause = match report.volumes.iter().filter_map(|volume| volume.pause_millis).max() {
+        Some(millis) => format!("; the longest pause of pods was {millis} ms"),
+        None => String::new(),
+    };
+    format!("the state and {} {volumes}{marks}, with {new} of new data{images}{pause}", report.volumes.len())
 }
 
 /// The problems of a backup without the names of files.

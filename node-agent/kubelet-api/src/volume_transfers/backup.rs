@@ -125,7 +125,8 @@ impl<'a> VolumeBackup<'a> {
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
         let millis = capture.moment.duration_since(answered).as_millis() as u64;
-        link.send_document(&SaveTimes { captured_after_millis: Some(millis), ..SaveTimes::default() })?;
+        let pause_millis = capture.pause.map(|pause| pause.as_millis() as u64);
+        link.send_document(&SaveTimes { hook_millis: 0, captured_after_millis: Some(millis), pause_millis })?;
 
         let mut snapshots = snapshots.into_iter().zip(&capture.changes).peekable();
         for member in &members {

@@ -1,10 +1,14 @@
 //! Sends the settled files of a tree before its snapshot takes a pass. From then on they are files that the receiver has:
 //! a pass neither opens nor copies them, unless they change.
 //!
-//! A file that an application keeps rewriting will probably change, even if it is settled right now. Such files wait until
-//! it is known whether copies of all changed files would fit. If not, they are sent in blocks (`blocks.rs`).
+//! A file that is rewritten in place is sent in blocks (`blocks.rs`). With reflinks it is not sent ahead: its reflink is
+//! cut into the same blocks after the capture, so that the pause need not read it.
+//!
+//! Any other file that an application keeps writing will probably change, even if it is settled right now. Such files wait
+//! until it is known whether copies of all changed files would fit. If not, they are sent in blocks too.
 
 use std::{
+    collections::HashMap,
     fs::{File, Metadata},
     io,
     time::Duration,
@@ -13,6 +17,7 @@ use std::{
 use super::{
     SETTLING_SECONDS, TreeSnapshot,
     blocks::{BLOCKWISE_BYTES_MIN, BlockwiseFiles},
+    in_place::{IN_PLACE_BYTES_MAX, InPlaceFile, block_size_for, has_pages, is_modified_late},
     kept_files::{KeptContent, KeptFile},
 };
 use crate::{
@@ -24,9 +29,8 @@ use crate::{
     walk::{ExtendedAttributes, WalkObserver, fingerprint, walk_with},
 };
 
-/// A file counts as rewritten if it was modified so long after its creation, and within `REWRITTEN_WITHIN` of now.
-const REWRITTEN_AFTER: Duration = Duration::from_secs(5);
-const REWRITTEN_WITHIN: Duration = Duration::from_secs(3600);
+/// A file that was modified within this time may still be in use.
+const BUSY_WITHIN: Duration = Duration::from_secs(3600);
 
 /// How often the changed blocks are sent at most. Each pass sends what has changed during the one before.
 const BLOCK_PASSES_MAX: usize = 8;
@@ -46,11 +50,17 @@ impl TreeSnapshot {
             follows_loss: false,
             has_reflinks: None,
             has_postponed: false,
+            in_place: HashMap::new(),
+            n_paged_bytes: 0,
             digest: Some(VersionDigest::new()),
         };
         walk_with(&root, i64::MAX, &mut walk)?;
-        let AheadWalk { sender, has_reflinks, has_postponed, digest, .. } = walk;
+        let AheadWalk { sender, has_reflinks, has_postponed, in_place, n_paged_bytes, digest, .. } = walk;
         sender.finish()?;
+        if n_paged_bytes <= IN_PLACE_BYTES_MAX {
+            let wanted = block_size_for(n_paged_bytes);
+            self.in_place = in_place.into_iter().map(|(inode, file)| (inode, file.block_bytes(wanted))).collect();
+        }
         self.has_reflinks = has_reflinks == Some(true);
         self.version_ahead = digest.map(VersionDigest::finish);
         if self.version_ahead.is_none() && !self.has_reflinks {
@@ -60,7 +70,8 @@ impl TreeSnapshot {
         link.send(&ArchiveRecord::End).map(|()| self.version_ahead.is_some())
     }
 
-    /// Sends the large files that the receiver is still missing: in blocks if their copies would take too much room.
+    /// Sends the large files that the receiver is still missing: in blocks if they are rewritten in place, or if their
+    /// copies would take too much room.
     fn send_busy_files(
         &mut self,
         link: &mut VolumeLink,
@@ -68,9 +79,12 @@ impl TreeSnapshot {
         check: ProgressCheck<'_>,
     ) -> io::Result<()> {
         let mut needed = 0;
+        let mut n_in_place_bytes = 0;
         link.keep_alive_during(|| {
             self.survey(check, &mut |found, version| {
-                if !self.is_known(found, version) {
+                if self.in_place.contains_key(&(found.device, found.inode)) {
+                    n_in_place_bytes += found.space();
+                } else if !self.is_known(found, version) {
                     needed += found.space();
                 }
             })
@@ -78,11 +92,12 @@ impl TreeSnapshot {
 
         let room = self.places.first().map_or(0, StagingDirectory::room);
         self.space = (needed, room);
-        if !self.is_cramped() {
+        if !self.is_cramped() && self.in_place.is_empty() {
             return if has_postponed { self.send_large_files(link, check).map(drop) } else { Ok(()) };
         }
 
-        self.blockwise = Some(BlockwiseFiles::new(needed)?);
+        let other_block_bytes = self.is_cramped().then(|| block_size_for(needed + n_in_place_bytes));
+        self.blockwise = Some(BlockwiseFiles::new(self.in_place.clone(), other_block_bytes)?);
         let mut n_before = u64::MAX;
         for _ in 0..BLOCK_PASSES_MAX {
             let n_sent = self.send_large_files(link, check)?;
@@ -130,6 +145,9 @@ struct AheadWalk<'a> {
     has_reflinks: Option<bool>,
     /// A settled file was not sent, because it is being rewritten.
     has_postponed: bool,
+    in_place: HashMap<(u64, u64), InPlaceFile>,
+    /// The size of all files that may be stored in blocks, whether they have changed or not.
+    n_paged_bytes: u64,
     /// Of the records so far, for as long as the receiver has all files.
     digest: Option<VersionDigest>,
 }
@@ -147,12 +165,30 @@ impl AheadWalk<'_> {
             return Ok(Some((found, version)));
         }
         self.digest = None;
-        if self.has_reflinks == Some(false) && found.space() >= BLOCKWISE_BYTES_MIN && is_rewritten(&metadata) {
+
+        if let Some(in_place) = self.examine(file, &metadata)? {
+            self.in_place.insert((found.device, found.inode), in_place);
+            self.n_paged_bytes += found.space();
+            self.has_postponed |= self.snapshot.is_old(&found);
+            return Ok(None);
+        }
+        if self.has_reflinks == Some(false) && found.space() >= BLOCKWISE_BYTES_MIN && is_busy(&metadata) {
             self.has_postponed |= self.snapshot.is_old(&found);
             return Ok(None);
         }
         let is_sent = self.snapshot.send_settled(&mut self.sender, file, &found, version)?;
         Ok(is_sent.then_some((found, version)))
+    }
+
+    fn examine(&mut self, file: &File, metadata: &Metadata) -> io::Result<Option<InPlaceFile>> {
+        // This may read a large file, during which the receiver must not time out.
+        let mut keep_going = || (self.check)().and_then(|()| self.sender.keep_alive());
+        InPlaceFile::examine(
+            (file, &metadata.into()),
+            is_modified_late(metadata),
+            &self.snapshot.known,
+            &mut keep_going,
+        )
     }
 }
 
@@ -183,9 +219,18 @@ impl WalkObserver for AheadWalk<'_> {
                 Some(file) => self.offer(file)?,
                 None => self.unopened.take().map(|found| (found, *listed)),
             };
+            self.n_paged_bytes += known.filter(|(found, _)| has_pages(found)).map_or(0, |(found, _)| found.space());
+
             // The loss may be that of its attributes, which each pass must note again.
             if let Some((found, version)) = known.filter(|_| !self.follows_loss) {
-                let kept = KeptFile { version, is_settled: true, content: KeptContent::Known, pass: 0, extended: None };
+                let kept = KeptFile {
+                    version,
+                    is_settled: true,
+                    content: KeptContent::Known,
+                    block_kib: None,
+                    pass: 0,
+                    extended: None,
+                };
                 let slot = self.snapshot.files.add(&found, kept);
                 self.snapshot.files.remember(slot, listed, &attributes.extended);
             }
@@ -218,7 +263,7 @@ impl WalkObserver for LargeFileWalk<'_> {
         let Some(file) = file else { return Ok(()) };
 
         let found = FileStatus::from(&file.metadata()?);
-        match &mut self.snapshot.blockwise {
+        match self.snapshot.blockwise.as_mut().filter(|blockwise| blockwise.covers(&found)) {
             Some(blockwise) => self.n_sent += blockwise.send_ahead(&mut self.sender, file, &found, self.check)?,
             None => _ = self.snapshot.send_settled(&mut self.sender, file, &found, found.fingerprint())?,
         }
@@ -226,9 +271,7 @@ impl WalkObserver for LargeFileWalk<'_> {
     }
 }
 
-/// Tells the files of a database from uploads, which are written once.
-fn is_rewritten(file: &Metadata) -> bool {
-    let Ok(modified) = file.modified() else { return false };
-    let is_recent = modified.elapsed().unwrap_or_default() < REWRITTEN_WITHIN;
-    is_recent && file.created().ok().is_none_or(|created| modified > created + REWRITTEN_AFTER)
+/// Tells files that are still being written from uploads, which are written once.
+fn is_busy(file: &Metadata) -> bool {
+    is_modified_late(file) && file.modified().is_ok_and(|modified| modified.elapsed().unwrap_or_default() < BUSY_WITHIN)
 }

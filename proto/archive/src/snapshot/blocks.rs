@@ -1,4 +1,5 @@
-//! Captures busy files whose copies would not fit on the disk, by staging only the blocks that the receiver is missing.
+//! Captures busy files by staging only the blocks that the receiver is missing: those that are rewritten in place
+//! (`in_place.rs`), and all large ones if their copies would not fit on the disk.
 //!
 //! A database changes a few pages in each of its files. Without reflinks, a copy of every changed file is a copy of the
 //! whole database. Sending the files ahead in ordinary chunks does not help either: chunks are so large that random writes
@@ -33,11 +34,6 @@ use crate::{
 /// A smaller file is a single chunk, and is copied whole.
 pub(crate) const BLOCKWISE_BYTES_MIN: u64 = 128 << 10;
 
-/// A block is as small as possible, because a changed page costs a block of staging. But each block also costs memory on
-/// both sides, so they grow once there would be more than `BLOCKS_WANTED`.
-const BLOCK_BYTES: Range<u64> = 16 << 10..128 << 10;
-const BLOCKS_WANTED: u64 = 256 << 10;
-
 /// Staged blocks are written in steps of this size, for each of which there must be room.
 const STAGING_STEP_BYTES: u64 = 256 << 10;
 
@@ -53,7 +49,10 @@ pub(crate) struct FileBlock {
 
 /// The blocks of the files that are captured this way, in the order of their offsets.
 pub(crate) struct BlockwiseFiles {
-    block_bytes: u64,
+    /// The block size of the files that are rewritten in place, by device and inode.
+    in_place: HashMap<(u64, u64), u64>,
+    /// That of all other large files, if they are captured this way too.
+    other_block_bytes: Option<u64>,
     tagger: BlockTagger,
     /// What was last sent of each file, by device and inode.
     sent: HashMap<(u64, u64), Vec<FileBlock>>,
@@ -62,15 +61,31 @@ pub(crate) struct BlockwiseFiles {
 }
 
 impl BlockwiseFiles {
-    /// Prepares for files of this total size.
-    pub fn new(n_bytes: u64) -> io::Result<BlockwiseFiles> {
-        let block_bytes = (n_bytes / BLOCKS_WANTED).next_power_of_two().clamp(BLOCK_BYTES.start, BLOCK_BYTES.end);
-        Ok(BlockwiseFiles::with(block_bytes, BlockTagger::new(&BlockTagger::new_key()?)?))
+    /// Prepares for files with these block sizes.
+    pub fn new(in_place: HashMap<(u64, u64), u64>, other_block_bytes: Option<u64>) -> io::Result<BlockwiseFiles> {
+        let tagger = BlockTagger::new(&BlockTagger::new_key()?)?;
+        Ok(BlockwiseFiles { in_place, other_block_bytes, tagger, sent: HashMap::new(), captured: HashMap::new() })
     }
 
     /// Prepares for a receiver that has blocks of this size.
     pub fn with(block_bytes: u64, tagger: BlockTagger) -> BlockwiseFiles {
-        BlockwiseFiles { block_bytes, tagger, sent: HashMap::new(), captured: HashMap::new() }
+        let other_block_bytes = Some(block_bytes);
+        BlockwiseFiles {
+            in_place: HashMap::new(),
+            other_block_bytes,
+            tagger,
+            sent: HashMap::new(),
+            captured: HashMap::new(),
+        }
+    }
+
+    /// Returns whether a file is captured this way.
+    pub fn covers(&self, found: &FileStatus) -> bool {
+        found.space() >= BLOCKWISE_BYTES_MIN && self.block_bytes(found).is_some()
+    }
+
+    fn block_bytes(&self, found: &FileStatus) -> Option<u64> {
+        self.in_place.get(&(found.device, found.inode)).copied().or(self.other_block_bytes)
     }
 
     /// Records the blocks that the receiver has of a file.
@@ -118,6 +133,7 @@ impl BlockwiseFiles {
         check: ProgressCheck<'_>,
     ) -> io::Result<bool> {
         let n_staged = AtomicU64::new(0);
+        let block_bytes = self.block_bytes(found).unwrap_or(BLOCKWISE_BYTES_MIN);
         let staged = place.open(number.into()).and_then(|copy| {
             in_stripes(found.size, &|range| {
                 self.read(file, found, range, check, &mut |block, bytes| {
@@ -125,7 +141,7 @@ impl BlockwiseFiles {
                         return Ok(());
                     }
 
-                    let n_before = n_staged.fetch_add(self.block_bytes, Ordering::Relaxed);
+                    let n_before = n_staged.fetch_add(block_bytes, Ordering::Relaxed);
                     if n_before.is_multiple_of(STAGING_STEP_BYTES) && place.room() < STAGING_STEP_BYTES {
                         return Err(io::ErrorKind::StorageFull.into());
                     }
@@ -179,12 +195,13 @@ impl BlockwiseFiles {
         take: &mut dyn FnMut(&mut FileBlock, &[u8]) -> io::Result<()>,
     ) -> io::Result<Vec<FileBlock>> {
         let sent = self.sent.get(&(found.device, found.inode)).map_or(&[][..], Vec::as_slice);
+        let block_bytes = self.block_bytes(found).unwrap_or(BLOCKWISE_BYTES_MIN);
         let mut blocks = Vec::new();
         let mut scratch = Vec::new();
 
         read_blocks(file, range, check, &mut |mut offset, mut rest| {
             while !rest.is_empty() {
-                let length = (self.block_bytes - offset % self.block_bytes).min(rest.len() as u64);
+                let length = (block_bytes - offset % block_bytes).min(rest.len() as u64);
                 let (bytes, later) = rest.split_at(length as usize);
                 let tag = self.tagger.tag(bytes, &mut scratch)?;
 
@@ -201,4 +218,17 @@ impl BlockwiseFiles {
         })?;
         Ok(blocks)
     }
+}
+
+/// Sends the first `size` bytes of a file in blocks. The sender leaves out those that the receiver has.
+pub(super) fn send_in_blocks(sender: &mut TreeSender<'_>, file: &File, size: u64, block_bytes: u64) -> io::Result<()> {
+    read_blocks(file, 0..size, &|| Ok(()), &mut |mut offset, bytes| {
+        let mut rest = Bytes::copy_from_slice(bytes);
+        while !rest.is_empty() {
+            let length = (block_bytes - offset % block_bytes).min(rest.len() as u64);
+            sender.push_chunk(offset, rest.split_to(length as usize))?;
+            offset += length;
+        }
+        Ok(())
+    })
 }

@@ -33,6 +33,8 @@ pub(super) struct KeptFile {
     pub version: ContentId,
     pub is_settled: bool,
     pub content: KeptContent,
+    /// The size of its blocks in KiB, if it is rewritten in place.
+    pub block_kib: Option<u8>,
     /// The last pass that saw it.
     pub pass: u16,
     /// The number of its extended attributes, if they are remembered.

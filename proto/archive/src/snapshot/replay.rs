@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, path::Path};
 
-use super::{BlockwiseFiles, FileBlock, KeptContent, KeptFile, TreeSnapshot};
+use super::{BlockwiseFiles, FileBlock, KeptContent, KeptFile, TreeSnapshot, blocks::send_in_blocks};
 use crate::{
     ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink, about,
     checker::shown,
@@ -158,8 +158,12 @@ impl TreeSnapshot {
         if let TreeEntryKind::File { fingerprint, .. } = &mut entry.kind {
             *fingerprint = (kept.is_settled && is_as_kept).then_some(kept.version);
         }
-        // Other names of a file that is gone still refer to its entry.
-        if file.is_some() || is_as_kept || entry.inode != 0 {
+        if let (Some(file), Some(kib), TreeEntryKind::File { size, .. }) = (&file, kept.block_kib, &entry.kind) {
+            let size = *size;
+            sender.send_entry(entry)?;
+            send_in_blocks(sender, file, size, u64::from(kib) << 10)?;
+        } else if file.is_some() || is_as_kept || entry.inode != 0 {
+            // Other names of a file that is gone still refer to its entry.
             sender.send(ArchiveRecord::Entry(entry), file.as_ref())?;
         }
         let KeptContent::Live(sum) = kept.content else { return Ok(None) };

@@ -12,7 +12,7 @@ use copepod_api::{Status, backups::ClaimSelector};
 
 pub use self::{
     contents::{ScheduledBackupsArgs, list_scheduled},
-    options::BackupOptionArgs,
+    options::{BackupOptionArgs, KeepValue},
     repository::{RepositoryArgs, password_needed},
     schedule::{check_may_change_schedule, set_schedule_password},
 };

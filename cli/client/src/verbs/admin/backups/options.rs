@@ -7,11 +7,56 @@ use copepod_api::time::parse_duration_flag;
 
 pub(super) const KEEP_DEFAULT: u32 = 14;
 
-/// Hourly, daily and weekly. However often a schedule runs, it reaches back six to seven weeks with at most 53 backups.
+/// A new schedule keeps every backup of three days, so that a mistake on Friday can be undone on Monday.
+pub(super) const KEEP_SECONDS_DEFAULT: u32 = 3 * 24 * 3600;
+
+/// The schema stores the period as a 32-bit integer.
+const KEEP_PERIOD_MAX: Duration = Duration::from_hours(10_000 * 24);
+
+/// Hourly, daily and weekly. However often a schedule runs, it reaches back six to seven weeks.
 pub(super) const TIERS_DEFAULT: [u32; 3] = [24, 7, 8];
 
 /// Each of a namespace's hooks may take an hour, and nobody waits a day for a backup.
 const HOOK_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// A value of `--keep`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeepValue {
+    Count(u32),
+    Seconds(u32),
+}
+
+impl KeepValue {
+    pub fn parse(text: &str) -> Result<KeepValue, String> {
+        if text.bytes().all(|byte| byte.is_ascii_digit()) {
+            return text.parse().map(KeepValue::Count).map_err(|error| error.to_string());
+        }
+
+        let period = parse_duration_flag(text).map_err(|_| "use a number such as 14, or a duration such as 3d")?;
+        if period > KEEP_PERIOD_MAX {
+            return Err("the duration must be at most 10000d".to_owned());
+        }
+        Ok(KeepValue::Seconds(period.as_secs() as u32))
+    }
+
+    /// Parses the flag of a manual backup, where zero would keep nothing.
+    pub fn parse_positive(text: &str) -> Result<KeepValue, String> {
+        match KeepValue::parse(text)? {
+            KeepValue::Count(0) | KeepValue::Seconds(0) => Err("it must be at least 1, or 1s".to_owned()),
+            value => Ok(value),
+        }
+    }
+
+    /// Returns the largest number among the flags.
+    pub fn count_of(values: &[KeepValue]) -> Option<u32> {
+        values.iter().filter_map(|value| if let KeepValue::Count(count) = value { Some(*count) } else { None }).max()
+    }
+
+    /// Returns the longest duration among the flags.
+    pub fn seconds_of(values: &[KeepValue]) -> Option<u32> {
+        values.iter().filter_map(|value| if let KeepValue::Seconds(time) = value { Some(*time) } else { None }).max()
+    }
+}
 
 #[derive(Args, Default)]
 pub struct BackupOptionArgs {
@@ -43,11 +88,11 @@ impl BackupOptionArgs {
     /// Returns how many recent backups a manual backup keeps, and its tiers, or `None` if it keeps all.
     ///
     /// A tier without `--keep` adds to the defaults of a schedule. Alone, a weekly tier would delete yesterday's backup.
-    pub fn manual_retention(&self, keep: Option<u32>) -> Option<(u32, [u32; 3])> {
-        match keep {
-            Some(keep) => Some((keep, self.tiers_or([0; 3]))),
-            None => self.has_tiers().then(|| (KEEP_DEFAULT, self.tiers_or(TIERS_DEFAULT))),
+    pub fn manual_retention(&self, keep: &[KeepValue]) -> Option<(u32, [u32; 3])> {
+        if keep.is_empty() {
+            return self.has_tiers().then(|| (KEEP_DEFAULT, self.tiers_or(TIERS_DEFAULT)));
         }
+        Some((KeepValue::count_of(keep).unwrap_or(1), self.tiers_or([0; 3])))
     }
 
     fn tiers_or(&self, [hourly, daily, weekly]: [u32; 3]) -> [u32; 3] {
@@ -69,8 +114,17 @@ mod tests {
     fn a_tier_alone_does_not_delete_the_recent_manual_backups() {
         let weekly = BackupOptionArgs { keep_weekly: Some(52), ..BackupOptionArgs::default() };
 
-        assert_eq!(weekly.manual_retention(None), Some((14, [24, 7, 52])));
-        assert_eq!(weekly.manual_retention(Some(3)), Some((3, [0, 0, 52])));
-        assert_eq!(BackupOptionArgs::default().manual_retention(None), None);
+        assert_eq!(weekly.manual_retention(&[]), Some((14, [24, 7, 52])));
+        assert_eq!(weekly.manual_retention(&[KeepValue::Count(3)]), Some((3, [0, 0, 52])));
+        assert_eq!(BackupOptionArgs::default().manual_retention(&[]), None);
+    }
+
+    #[test]
+    fn keep_takes_a_number_or_a_duration() {
+        assert_eq!(KeepValue::parse("14"), Ok(KeepValue::Count(14)));
+        assert_eq!(KeepValue::parse("1d12h"), Ok(KeepValue::Seconds(36 * 3600)));
+        for text in ["", "-1", "4294967296", "3 days", "-3d", "99999d", "0", "0s"] {
+            assert!(KeepValue::parse_positive(text).is_err(), "{text}");
+        }
     }
 }

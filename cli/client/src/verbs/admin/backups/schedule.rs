@@ -1,6 +1,7 @@
 //! `copepod backup schedule`: makes or changes a BackupSchedule, with the seal that only administrators get.
 
 use clap::Args;
+use copepod_api::Gate;
 use copepod_api::backups::{
     BackupCoverage, BackupScheduleSpec, CheckedSchedule, INVALID_SEAL_REASON, NO_PASSWORD_ANNOTATION,
     RepositoryAccessChanges, S3_SCHEME, SCHEDULE_CHECK_PATH, ScheduleProposal,
@@ -61,6 +62,7 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         Some(stored) => flags.update(stored, namespace)?,
         None => flags.create(namespace)?,
     };
+    let spec = for_cluster_level(&client, &flags, spec).await?;
     if stored.is_none() && !no_password && !repository.has_password() {
         return Err(password_needed());
     }
@@ -79,7 +81,7 @@ pub async fn run(wanted: ScheduleArgs, global: &Global) -> CliResult {
         && let Some(untrusted) = proposal.base.take()
     {
         eprintln!("warning: the stored schedule's seal is invalid, so omitted flags get their defaults");
-        proposal.spec = flags.replace(&untrusted, namespace)?;
+        proposal.spec = for_cluster_level(&client, &flags, flags.replace(&untrusted, namespace)?).await?;
         answer = propose(&client, &proposal).await?;
     }
     let checked = answer.checked()?;
@@ -167,6 +169,24 @@ async fn stored_spec(client: &Client, name: &str) -> CliResult<Option<BackupSche
 fn spec_of(name: &str, stored: Option<&Value>) -> CliResult<Option<BackupScheduleSpec>> {
     let spec = stored.map(|stored| BackupScheduleSpec::deserialize(&stored["spec"]));
     spec.transpose().context(format!("backupschedule/{name} is invalid; delete it, which keeps its backups"))
+}
+
+/// Leaves out the default period until the cluster can store it, and refuses one that the flags ask for.
+async fn for_cluster_level(
+    client: &Client,
+    flags: &ScheduleSpecArgs,
+    mut spec: BackupScheduleSpec,
+) -> CliResult<BackupScheduleSpec> {
+    if spec.options.keep_seconds > 0
+        && let Some(limits) = client.limits().await?
+        && let Err(why) = limits.level.require(Gate::RetentionPeriods, "--keep with a duration")
+    {
+        if flags.has_period() {
+            return Err(CliError::new(why));
+        }
+        spec.options.keep_seconds = 0;
+    }
+    Ok(spec)
 }
 
 /// The variables count only together with a destination. A shell often has somebody's personal credentials, which a change
@@ -302,7 +322,17 @@ fn retention(spec: &BackupScheduleSpec) -> String {
 
     let tiers = tiers(spec).into_iter().zip(["hourly", "daily", "weekly"]).filter(|(count, _)| *count > 0);
     let tiers: String = tiers.map(|(count, name)| format!(", {count} {name}")).collect();
-    format!("the newest {}{tiers}", spec.keep)
+    match spec.options.keep_seconds {
+        0 => format!("the newest {}{tiers}", spec.keep),
+        seconds => format!("every backup for {}, the newest {}{tiers}", period(seconds), spec.keep),
+    }
+}
+
+/// Formats a period in the largest unit that divides it.
+fn period(seconds: u32) -> String {
+    let units = [(24 * 3600, "day"), (3600, "hour"), (60, "minute")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, "second"));
+    counted::<usize>((seconds / length) as usize, unit)
 }
 
 #[cfg(test)]

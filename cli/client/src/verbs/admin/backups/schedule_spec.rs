@@ -3,7 +3,7 @@
 use clap::Args;
 use copepod_api::backups::{BackupScheduleOptions, BackupScheduleSpec, SUGGESTED_DESTINATION};
 
-use super::options::{BackupOptionArgs, KEEP_DEFAULT, TIERS_DEFAULT};
+use super::options::{BackupOptionArgs, KEEP_DEFAULT, KEEP_SECONDS_DEFAULT, KeepValue, TIERS_DEFAULT};
 use crate::error::{CliError, CliResult};
 
 /// Enough to dump a database of some gigabytes.
@@ -24,10 +24,12 @@ pub(super) struct ScheduleSpecArgs {
     /// state [default: all]
     #[arg(long, value_name = "SELECTOR")]
     volumes: Option<String>,
-    /// Number of recent backups to keep, or 0 to keep all. The last good backup of each PVC is also kept. Each --keep
-    /// flag changes only its own number [default for a new schedule: 14, plus 24 hourly, 7 daily and 8 weekly backups]
-    #[arg(long, value_name = "N")]
-    keep: Option<u32>,
+    /// Number of recent backups to keep (0 keeps all), or a duration such as 3d for which every backup is kept (0s for
+    /// none). Repeat the flag to set both. The last good backup of each PVC is also kept. In an update, each --keep flag
+    /// changes only its own setting [default for a new schedule: 14 and 3d, or only N with --keep N; plus 24 hourly,
+    /// 7 daily and 8 weekly backups]
+    #[arg(long, value_name = "N|DURATION", value_parser = KeepValue::parse)]
+    keep: Vec<KeepValue>,
     #[command(flatten)]
     pub options: BackupOptionArgs,
     /// Back up pushed images, reversing an earlier --no-images
@@ -41,15 +43,16 @@ pub(super) struct ScheduleSpecArgs {
 impl ScheduleSpecArgs {
     /// Returns the spec of a new schedule.
     pub fn create(&self, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
-        self.update(&defaults(namespace)?, namespace)
+        self.update(&self.defaults(namespace)?, namespace)
     }
 
     /// Returns the spec that replaces one which anybody may have edited. It keeps only a longer retention and
     /// `suspend`, which the seal does not cover.
     pub fn replace(&self, untrusted: &BackupScheduleSpec, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
-        let mut defaults = defaults(namespace)?;
+        let mut defaults = self.defaults(namespace)?;
         defaults.suspend = untrusted.suspend;
         defaults.keep = if untrusted.keep == 0 { 0 } else { untrusted.keep.max(KEEP_DEFAULT) };
+        defaults.options.keep_seconds = defaults.options.keep_seconds.max(untrusted.options.keep_seconds);
         set_tiers(&mut defaults, std::array::from_fn(|tier| tiers(untrusted)[tier].max(TIERS_DEFAULT[tier])));
         self.update(&defaults, namespace)
     }
@@ -61,14 +64,14 @@ impl ScheduleSpecArgs {
         spec.schedule = self.cron.clone().unwrap_or(spec.schedule);
         spec.time_zone = self.time_zone.clone().unwrap_or(spec.time_zone);
         spec.volumes = self.volumes(&stored.volumes, namespace)?;
-        spec.keep = self.keep.unwrap_or(spec.keep);
+        spec.keep = KeepValue::count_of(&self.keep).unwrap_or(spec.keep);
         spec.options = self.options(stored, !spec.volumes.is_empty());
 
         if spec.destination.is_empty() {
             return Err(CliError::new("there is no such schedule, and a new one needs a destination")
                 .hint(format!("add {SUGGESTED_DESTINATION}, or see `copepod get backupschedules`")));
         }
-        if spec.keep == 0 && self.options.has_tiers() {
+        if spec.keep == 0 && (self.options.has_tiers() || self.has_period()) {
             return Err(CliError::new("--keep 0 keeps all backups, so the other --keep flags would have no effect")
                 .hint("omit them, or set --keep to 1 or more"));
         }
@@ -91,8 +94,34 @@ impl ScheduleSpecArgs {
         (is_new || self.host_paths || self.options.no_host_paths).then_some(!self.options.no_host_paths)
     }
 
+    /// Returns whether the flags ask to keep every backup of a period.
+    pub fn has_period(&self) -> bool {
+        KeepValue::seconds_of(&self.keep).is_some_and(|seconds| seconds > 0)
+    }
+
+    fn defaults(&self, namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
+        let [keep_hourly, keep_daily, keep_weekly] = TIERS_DEFAULT;
+        let options = BackupScheduleOptions {
+            // Whoever limits the number of backups must not get hundreds more.
+            keep_seconds: if KeepValue::count_of(&self.keep).is_some() { 0 } else { KEEP_SECONDS_DEFAULT },
+            keep_hourly,
+            keep_daily,
+            keep_weekly,
+            images: true,
+            hook_timeout_seconds: HOOK_TIMEOUT_SECONDS_DEFAULT,
+        };
+        Ok(BackupScheduleSpec {
+            schedule: "@daily".to_owned(),
+            time_zone: "UTC".to_owned(),
+            volumes: volumes_field("all", namespace)?,
+            keep: KEEP_DEFAULT,
+            options,
+            ..BackupScheduleSpec::default()
+        })
+    }
+
     fn has_keep_flag(&self) -> bool {
-        self.keep.is_some() || self.options.has_tiers()
+        !self.keep.is_empty() || self.options.has_tiers()
     }
 
     fn volumes(&self, stored: &str, namespace: Option<&str>) -> CliResult<String> {
@@ -118,6 +147,7 @@ impl ScheduleSpecArgs {
         let wants_images = self.images || options.images || stored.volumes.is_empty();
 
         BackupScheduleOptions {
+            keep_seconds: KeepValue::seconds_of(&self.keep).unwrap_or(options.keep_seconds),
             keep_hourly: flags.keep_hourly.unwrap_or(options.keep_hourly),
             keep_daily: flags.keep_daily.unwrap_or(options.keep_daily),
             keep_weekly: flags.keep_weekly.unwrap_or(options.keep_weekly),
@@ -134,19 +164,6 @@ pub(super) fn tiers(spec: &BackupScheduleSpec) -> [u32; 3] {
 
 fn set_tiers(spec: &mut BackupScheduleSpec, tiers: [u32; 3]) {
     [spec.options.keep_hourly, spec.options.keep_daily, spec.options.keep_weekly] = tiers;
-}
-
-fn defaults(namespace: Option<&str>) -> CliResult<BackupScheduleSpec> {
-    let [keep_hourly, keep_daily, keep_weekly] = TIERS_DEFAULT;
-    let hook_timeout_seconds = HOOK_TIMEOUT_SECONDS_DEFAULT;
-    Ok(BackupScheduleSpec {
-        schedule: "@daily".to_owned(),
-        time_zone: "UTC".to_owned(),
-        volumes: volumes_field("all", namespace)?,
-        keep: KEEP_DEFAULT,
-        options: BackupScheduleOptions { keep_hourly, keep_daily, keep_weekly, images: true, hook_timeout_seconds },
-        ..BackupScheduleSpec::default()
-    })
 }
 
 /// Returns `--volumes` as a spec stores it, which is empty for `none`.
@@ -177,6 +194,31 @@ mod tests {
             ("--keep 3", None),
         ] {
             assert_eq!(flags(text).create(None).ok().map(|it| (it.keep, tiers(&it))), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_new_schedule_without_a_number_gets_a_period_unasked() {
+        const DAY: u32 = 24 * 3600;
+        let with_period = flags("/b").create(None).unwrap();
+        let without = flags("/b --keep 5").create(None).unwrap();
+
+        for (text, stored, expected) in [
+            ("/b", None, Some((14, 3 * DAY))),
+            ("/b --keep 5", None, Some((5, 0))),
+            ("/b --keep 7d", None, Some((14, 7 * DAY))),
+            ("/b --keep 5 --keep 7d", None, Some((5, 7 * DAY))),
+            ("/b --keep 0 --keep 7d", None, None),
+            ("/b --cron @hourly", Some(&without), Some((5, 0))),
+            ("--keep 1d", Some(&without), Some((5, DAY))),
+            ("--keep 30", Some(&with_period), Some((30, 3 * DAY))),
+            ("--keep 0s", Some(&with_period), Some((14, 0))),
+        ] {
+            let spec = match stored {
+                Some(stored) => flags(text).update(stored, None),
+                None => flags(text).create(None),
+            };
+            assert_eq!(spec.ok().map(|it| (it.keep, it.options.keep_seconds)), expected, "{text}");
         }
     }
 
