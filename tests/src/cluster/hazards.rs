@@ -221,11 +221,11 @@ const CLUSTER_CASES: &[HazardCase] = &[
         namespace: "expired",
         prepare: |scene| {
             scene.ok("backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --keep 0 --no-password");
-            // The default retention keeps 14, and one each for another hour, day and week.
-            for _ in 0..18 {
-                scene.ok("backup run nightly");
-            }
-            scene.ok("delete backupschedule nightly");
+            scene.ok("backup run nightly");
+
+            // This retention was chosen for another destination.
+            scene.ok("backup schedule nightly $LAB/brief/ --keep 1 --keep-hourly 0 --no-password");
+            scene.ok("backup run nightly");
         },
         command: "backup schedule nightly $LAB/nightly/ --volumes none --cron @yearly --no-password",
         ids: &["deletes-backups:nightly"],
