@@ -11,7 +11,7 @@ from pathlib import Path
 from qualification.lab import Failure, Lab, compile_hello
 from qualification.part import Context, Result, table
 from qualification.speed import sample_files
-from qualification.speed.figures import Figure, Figures, compared, in_turn
+from qualification.speed.figures import NOT_MEASURED, Figure, Figures, compared, in_turn
 from qualification.speed.pods import IMAGE, one_machine
 from qualification.speed.processes import cluster_cpu_seconds, version_of, waited_cpu_seconds
 from qualification.speed.sample_files import MIB
@@ -21,6 +21,9 @@ VOLUME_MIB = 1126
 FIRST = "first backup"
 UNCHANGED = "nothing changed"
 RESTORE = "restore"
+
+# How many times as fast as restic each should be. The part does not fail for missing a goal.
+GOALS = {FIRST: "2 ×", UNCHANGED: "2 ×", RESTORE: "2 ×", "repository": NOT_MEASURED}
 
 # A backup cannot trust the times of files that were written a moment ago.
 AGE_SECONDS = 5
@@ -113,7 +116,6 @@ def backup(context: Context) -> Result:
     name = f"restic {version_of(programs / 'restic', 'version')}" if programs else "restic"
     head = [f"{n_mib:,} MiB in {len(files):,} files", "Copepod", name, "Ratio", "CPU: Copepod", "restic", "Ratio"]
     rows = (
-        [what, *compared(own, peer, what), *compared(own, peer, f"{what}, CPU")]
-        for what in (FIRST, UNCHANGED, RESTORE, "repository")
+        [what, *compared(own, peer, what), *compared(own, peer, f"{what}, CPU"), goal] for what, goal in GOALS.items()
     )
-    return Result(True, table(head, rows))
+    return Result(True, table([*head, "Goal"], rows))
