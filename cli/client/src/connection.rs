@@ -167,7 +167,8 @@ impl Client {
         Ok(Client::with_tls(access, tls))
     }
 
-    fn with_tls(access: RestConfig, tls: rustls::ClientConfig) -> Client {
+    fn with_tls(access: RestConfig, mut tls: rustls::ClientConfig) -> Client {
+        tls.max_fragment_size = Some(copepod_identity::TLS_RECORD_BYTES);
         let tls = TlsConnector::from(Arc::new(tls));
         Client {
             access: Arc::new(access),
@@ -429,7 +430,10 @@ impl Client {
             .header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
         let mut request = built(request, ())?;
         self.prepare(request.headers_mut())?;
-        match tokio_tungstenite::client_async(request, stream).await {
+
+        let config =
+            tungstenite::protocol::WebSocketConfig::default().read_buffer_size(copepod_transport::WEBSOCKET_READ_BYTES);
+        match tokio_tungstenite::client_async_with_config(request, stream, Some(config)).await {
             Ok((socket, _)) => Ok(Ok(socket)),
             Err(tungstenite::Error::Http(response)) => {
                 Ok(Err(status_of(response.status(), response.body().as_deref().unwrap_or_default())))

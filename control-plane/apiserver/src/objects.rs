@@ -6,7 +6,6 @@ pub(crate) mod list_at_revision;
 pub(crate) mod list_body;
 pub(crate) mod list_options;
 pub(crate) mod node_leases;
-pub(crate) mod page_offset;
 pub(crate) mod read;
 pub(crate) mod review;
 pub(crate) mod selection;

@@ -38,8 +38,8 @@ pub use sealed_generation::SealedGeneration;
 pub use service_account_tokens::{AccountKeys, LEGACY_ISSUER, legacy_claims, random_uuid};
 pub use signing_requests::VerifiedSigningRequest;
 pub use tls::{
-    CREDENTIAL_ID, CertifiedPublicKey, ReplaceableCredentials, bundle_label, certificate_expiry, certified_key,
-    certified_key_of_pem, client_config, fingerprints, issuer_in, issuer_name, node_client_config,
+    CREDENTIAL_ID, CertifiedPublicKey, ReplaceableCredentials, TLS_RECORD_BYTES, bundle_label, certificate_expiry,
+    certified_key, certified_key_of_pem, client_config, fingerprints, issuer_in, issuer_name, node_client_config,
     pinned_client_config, server_config, user_of_certificate, verify_client_certificate,
 };
 pub use user_tokens::{UserInvitation, UserToken};

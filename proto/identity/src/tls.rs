@@ -26,6 +26,10 @@ use crate::{
     certificate_authority::{ISSUED_AFTER_PREFIX, der, fingerprint, hex},
 };
 
+/// The size of a TLS record with its header, slightly below the maximum. With exactly 16 KiB of data, each record of a long
+/// write is copied from the start of a page, which is very slow on some processors (`transport/src/page_offset.rs`).
+pub const TLS_RECORD_BYTES: usize = (16 << 10) - 128 + 5;
+
 /// For servers. Clients may connect without a certificate (to join, or for health checks), but a certificate that they
 /// present must be of this cluster. The server also sends the authority's certificate, so that a joining machine can
 /// compare the fingerprint.
@@ -45,6 +49,7 @@ pub fn server_config(authority_pem: &str, issued: &IssuedCertificate) -> Result<
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.session_storage = Arc::new(NoSessionCache);
     config.send_tls13_tickets = 1;
+    config.max_fragment_size = Some(TLS_RECORD_BYTES);
     Ok(config)
 }
 
@@ -82,6 +87,7 @@ pub fn client_config(authority_pem: &str, client: Option<(&str, &str)>) -> Resul
         None => builder.with_no_client_auth(),
     };
     config.resumption = Resumption::disabled();
+    config.max_fragment_size = Some(TLS_RECORD_BYTES);
     Ok(config)
 }
 

@@ -9,8 +9,11 @@
 
 pub mod grpc;
 pub mod http1;
+pub mod page_offset;
 pub mod pool;
 pub mod proxy;
+#[cfg(target_os = "linux")]
+mod read_ahead;
 pub mod redirect;
 pub mod spdy;
 pub mod tls;
@@ -26,6 +29,13 @@ use http::{HeaderMap, header::RETRY_AFTER};
 use http_body_util::{BodyExt, Collected, Limited, combinators::UnsyncBoxBody};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::BoxError;
+
+/// The most data of a remote command in one message. Each message costs every hop a few system calls and a wake-up.
+/// With its headers, it fits into one HTTP/2 frame between a server and a node.
+pub const STREAM_MESSAGE_BYTES: usize = 120 << 10;
+
+/// How much a WebSocket over TLS should read at once. It zeroes this much before each read, which yields one record.
+pub const WEBSOCKET_READ_BYTES: usize = 16 << 10;
 
 /// What a connection runs over.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

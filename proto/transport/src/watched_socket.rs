@@ -19,6 +19,8 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
+use crate::read_ahead::ReadAhead;
+
 /// How long after a write the kernel is asked. That is time for an acknowledgement, and one question for many writes.
 const FIRST_LOOK: Duration = Duration::from_millis(500);
 
@@ -27,6 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct WatchedSocket {
     socket: TcpStream,
+    read_ahead: ReadAhead,
     /// How long the other machine may be silent. Without it, the kernel decides alone.
     silence_max: Option<Duration>,
     /// Set while something that was written may be unacknowledged.
@@ -35,7 +38,7 @@ pub struct WatchedSocket {
 
 impl WatchedSocket {
     pub fn new(socket: TcpStream) -> WatchedSocket {
-        WatchedSocket { socket, silence_max: None, look: None }
+        WatchedSocket { socket, read_ahead: ReadAhead::default(), silence_max: None, look: None }
     }
 
     /// From now on, reads and writes fail with `TimedOut` once the other machine has been silent for this long. For an
@@ -90,7 +93,8 @@ impl WatchedSocket {
 
 impl AsyncRead for WatchedSocket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.socket).poll_read(context, out);
+        let WatchedSocket { socket, read_ahead, .. } = &mut *self;
+        let read = read_ahead.poll_read(socket, context, out);
         self.or_dead(read, context)
     }
 }

@@ -14,12 +14,13 @@ use copepod_api::{Object, Status, StatusResult, Timestamp, decode, stored_value}
 use copepod_base::task;
 use copepod_protobuf::ProtobufKind;
 use copepod_registry::KindEntry;
+use copepod_transport::page_offset::write_piece;
 use futures::{StreamExt, stream};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use crate::{
-    objects::{page_offset::write_piece, shape},
+    objects::shape,
     requests::{
         negotiation::{Encoding, ObjectForm, ObjectShape, ResponseFormat},
         response,

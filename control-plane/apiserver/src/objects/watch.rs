@@ -17,6 +17,7 @@ use bytes::Bytes;
 use copepod_api::{NamespacedName, Object, Revision, Status, StatusResult, Timestamp};
 use copepod_registry::KindEntry;
 use copepod_store::{ClusterStore, CompactedError, Cursor, View, WatchEvent, WatchEventKind};
+use copepod_transport::page_offset;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep};
@@ -25,7 +26,7 @@ use crate::{
     extensions::conversion::VersionConverter,
     frontend::ApiFrontend,
     monitoring::metrics::{LongRunningRequest, RequestLabels},
-    objects::{list_options, node_leases, page_offset, read, selection::Selection, shape, watch_encoder::WatchEncoder},
+    objects::{list_options, node_leases, read, selection::Selection, shape, watch_encoder::WatchEncoder},
     requests::{
         negotiation::{IncludeObject, MetaVersion, ObjectForm, ObjectShape, ResponseFormat},
         query::Query,

@@ -5,7 +5,6 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use copepod_api::{
     Status,
     compose::{EXEC_AS_COMMAND, file_transfer::RECEIVE_COMMAND},
@@ -14,6 +13,7 @@ use copepod_base::task;
 use copepod_interfaces::{AttachedProcess, BoxedReader, BoxedWriter, RuntimeError, StdioOptions, TerminalSize};
 use copepod_pod_workers::command_user;
 use copepod_proto::nodes::{ExecRequest, TunnelData};
+use copepod_transport::{STREAM_MESSAGE_BYTES, page_offset};
 use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde_json::json;
@@ -29,9 +29,6 @@ use crate::frames::{CLOSE, DATA, ERROR, TunnelSender};
 const STDOUT: u32 = 1;
 const STDERR: u32 = 2;
 const RESIZE: u32 = 4;
-
-/// How much is read at once.
-const PART_BYTES: usize = 32 << 10;
 
 /// When a process ends, its remaining output is in the pipe and can be read at once. Its children may keep the pipe
 /// open forever, so its end is not waited for.
@@ -154,7 +151,7 @@ async fn carry(process: AttachedProcess, up: &TunnelSender, down: &mut Streaming
 /// Sends one output stream until it ends, or the process has ended and nothing is left in the pipe.
 async fn output(channel: u32, from: Option<BoxedReader>, up: &TunnelSender, mut stopped: watch::Receiver<bool>) {
     let Some(mut from) = from else { return };
-    let mut part = vec![0; PART_BYTES];
+    let mut part = vec![0; STREAM_MESSAGE_BYTES];
     loop {
         let read = tokio::select! {
             biased;
@@ -162,7 +159,7 @@ async fn output(channel: u32, from: Option<BoxedReader>, up: &TunnelSender, mut 
             () = over(&mut stopped) => return,
         };
         let Ok(n_bytes @ 1..) = read else { return };
-        let data = Bytes::copy_from_slice(&part[..n_bytes]);
+        let data = page_offset::concat(&[&part[..n_bytes]]);
         if up.send(TunnelData { id: String::new(), channel, data }).await.is_err() {
             return;
         }

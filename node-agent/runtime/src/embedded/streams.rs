@@ -27,6 +27,10 @@ use crate::{
 /// The most descriptors in one response.
 const DESCRIPTORS_MAX: usize = 4;
 
+/// The capacity of the pipes for input and output. With the usual 64 KiB, the agent and the process wake each other
+/// several times for each message.
+const PIPE_BYTES: i32 = 512 << 10;
+
 impl EmbeddedRuntime {
     pub(super) async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
         let stream = self.send_request(sandbox, request).await?.into_inner();
@@ -71,6 +75,11 @@ fn add_stream(
     descriptor: OwnedFd,
     shim: &Arc<UnixStream>,
 ) -> io::Result<()> {
+    if matches!(end, StdioRole::Stdin | StdioRole::Stdout) {
+        // If the kernel refuses, the pipe is only slower.
+        let _ = fcntl(&descriptor, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
+    }
+
     match end {
         StdioRole::Stdin => {
             let pipe = pipe::Sender::from_owned_fd(descriptor)?;

@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use bytes::Bytes;
+use copepod_transport::page_offset;
 use futures::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -51,11 +52,11 @@ impl RemoteCommand {
         let up = async {
             while let Some(said) = said.recv().await {
                 let message = match said {
-                    StreamInput::Stdin(data) => [&[STDIN], data.as_ref()].concat(),
-                    StreamInput::StdinEnds => vec![CLOSE, STDIN],
+                    StreamInput::Stdin(data) => page_offset::concat(&[&[STDIN], &data]),
+                    StreamInput::StdinEnds => Bytes::from_static(&[CLOSE, STDIN]),
                     StreamInput::Resize { columns, rows } => {
                         let size = json!({"Width": columns, "Height": rows}).to_string();
-                        [&[RESIZE], size.as_bytes()].concat()
+                        page_offset::concat(&[&[RESIZE], size.as_bytes()])
                     }
                 };
                 if to_server.send(Message::binary(message)).await.is_err() {

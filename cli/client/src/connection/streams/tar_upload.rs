@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Size of the pieces that are sent.
-pub const PART_BYTES: usize = 32 << 10;
+pub const PART_BYTES: usize = copepod_transport::STREAM_MESSAGE_BYTES;
 
 /// `path` is that of the command, and `pack` adds what is in `from` to the archive.
 pub async fn upload(

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 
+use copepod_transport::STREAM_MESSAGE_BYTES;
 use futures::StreamExt;
 use tokio::sync::mpsc;
 
@@ -12,13 +13,10 @@ use crate::{
     os,
 };
 
-/// Maximum number of bytes in one read.
-const PART_BYTES: usize = 16 << 10;
-
 /// Sends standard input, from a thread of its own, as a blocking read cannot be cancelled.
 pub fn pass_stdin(said: mpsc::Sender<StreamInput>) {
     std::thread::spawn(move || {
-        let mut part = vec![0; PART_BYTES];
+        let mut part = vec![0; STREAM_MESSAGE_BYTES];
         while let Ok(n_bytes @ 1..) = os::read_input(&mut part) {
             if said.blocking_send(StreamInput::Stdin(part[..n_bytes].to_vec().into())).is_err() {
                 return;

@@ -10,11 +10,10 @@ use std::{
     io::{IsTerminal, Seek},
 };
 
+use copepod_transport::STREAM_MESSAGE_BYTES;
 use tokio::sync::mpsc;
 
 use crate::{connection::streams::remote_command::StreamInput, os};
-
-const PART_BYTES: usize = 32 << 10;
 
 /// Returns standard input if it is an unread file. Warns a person about a pipe, which is not passed.
 pub fn redirected_file() -> Option<File> {
@@ -32,7 +31,7 @@ pub fn redirected_file() -> Option<File> {
 /// Sends a file from a thread of its own.
 pub fn pass_file(file: File, input: mpsc::Sender<StreamInput>) {
     std::thread::spawn(move || {
-        let mut part = vec![0; PART_BYTES];
+        let mut part = vec![0; STREAM_MESSAGE_BYTES];
         let mut offset = 0;
         loop {
             let length = os::read_at(&file, &mut part, offset).unwrap_or_else(|error| {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
 use bytes::Bytes;
 use copepod_api::Status;
+use copepod_transport::STREAM_MESSAGE_BYTES;
 use futures::{
     SinkExt, StreamExt,
     stream::{SplitSink, SplitStream},
@@ -17,9 +18,6 @@ use crate::{
     nodes::spdy::{SpdySession, SpdyStream},
     tunnels::{ChannelFrame, ENDS, ERROR, ExecQuery, RESIZE, STDERR, STDIN, STDOUT, TunnelChannels},
 };
-
-/// The size of a frame in a tunnel: the queues on the way count frames.
-const PIECE_BYTES_MAX: usize = 32 << 10;
 
 /// How long a client may take to receive the exit status and close.
 const FAREWELL_MAX: Duration = Duration::from_secs(10);
@@ -112,10 +110,10 @@ async fn down(
     }
 }
 
-/// Sends a frame in pieces.
+/// Sends a frame in pieces, because the queues on the way count frames.
 pub async fn send(to_node: &mut (impl futures::Sink<ChannelFrame> + Unpin), mut frame: ChannelFrame) -> bool {
     loop {
-        let data = frame.data.split_to(frame.data.len().min(PIECE_BYTES_MAX));
+        let data = frame.data.split_to(frame.data.len().min(STREAM_MESSAGE_BYTES));
         if to_node.send(ChannelFrame { channel: frame.channel, data }).await.is_err() {
             return false;
         }

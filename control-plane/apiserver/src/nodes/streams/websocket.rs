@@ -3,13 +3,14 @@
 
 use axum::extract::ws::{Message, WebSocketUpgrade};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use copepod_api::{Status, StatusResult};
+use copepod_transport::{WEBSOCKET_READ_BYTES, page_offset};
 use http::{HeaderMap, header::SEC_WEBSOCKET_PROTOCOL};
 
 use crate::tunnels::ChannelFrame;
 
-/// The size of a message. Clients send a few tens of kilobytes at once; nothing needs longer ones.
+/// The size of a message. Clients send much shorter ones.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The protocols of remote commands, in order of preference.
@@ -37,7 +38,10 @@ pub fn negotiate_protocol(
     headers: &HeaderMap,
     ours: &'static [&'static str],
 ) -> StatusResult<WebSocketUpgrade> {
-    let upgrade = upgrade.protocols(ours.iter().copied()).max_message_size(MESSAGE_BYTES_MAX);
+    let upgrade = upgrade
+        .protocols(ours.iter().copied())
+        .max_message_size(MESSAGE_BYTES_MAX)
+        .read_buffer_size(WEBSOCKET_READ_BYTES);
     if headers.contains_key(SEC_WEBSOCKET_PROTOCOL) && upgrade.selected_protocol().is_none() {
         return Err(Status::bad_request(format!(
             "none of the protocols is supported; choose one of {}",
@@ -72,10 +76,7 @@ impl ChannelProtocol {
             BASE64.encode_string(&frame.data, &mut text);
             return Message::Text(text.into());
         }
-        let mut bytes = BytesMut::with_capacity(1 + frame.data.len());
-        bytes.extend_from_slice(&[frame.channel]);
-        bytes.extend_from_slice(&frame.data);
-        Message::Binary(bytes.freeze())
+        Message::Binary(page_offset::concat(&[&[frame.channel], &frame.data]))
     }
 
     /// Decodes a message; `None` for WebSocket's own control messages.

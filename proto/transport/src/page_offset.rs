@@ -1,4 +1,4 @@
-//! Places long pieces of a response in memory so that the processor copies them quickly.
+//! Places long pieces of a response or stream in memory so that the processor copies them quickly.
 //!
 //! TLS copies what it encrypts, 16 KiB at a time, to a few bytes after the beginning of a page. A large allocation
 //! begins at the beginning of a page as well. glibc 2.36 copies with `rep movsb`, which takes twenty times as long on
@@ -22,6 +22,12 @@ pub fn offset_from_page_start(piece: Vec<u8>) -> Bytes {
     }
 }
 
+/// Joins the parts of a message, placed like those of `offset_from_page_start`.
+pub fn concat(parts: &[&[u8]]) -> Bytes {
+    let n_bytes = parts.iter().map(|part| part.len()).sum();
+    write_piece(n_bytes, |out| parts.iter().for_each(|part| out.extend_from_slice(part)))
+}
+
 /// Returns the bytes that `append` adds to a buffer, placed like those of `offset_from_page_start` but without a copy.
 pub fn write_piece(capacity: usize, append: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut buffer = Vec::with_capacity(LEAD + capacity);
@@ -39,6 +45,7 @@ mod tests {
         for length in [0, 1, LONG - 1, LONG, 4096, 128 * 1024, 1 << 20] {
             let piece: Vec<u8> = (0..length).map(|number| number as u8).collect();
             assert_eq!(write_piece(0, |out| out.extend_from_slice(&piece)), piece);
+            assert_eq!(concat(&[&piece[..length / 3], &piece[length / 3..]]), piece);
             assert_eq!(offset_from_page_start(piece.clone()), piece);
         }
     }
