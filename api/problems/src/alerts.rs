@@ -81,6 +81,9 @@ pub struct AlertReceiver {
     pub from: String,
     /// Mail addresses, separated by commas.
     pub to: String,
+    /// Whether it also gets a message for each finished release.
+    #[serde(with = "flag", skip_serializing_if = "std::ops::Not::not")]
+    pub releases: bool,
 }
 
 impl AlertReceiver {
@@ -94,6 +97,16 @@ impl AlertReceiver {
     /// although they are not public. Its keys are the names of namespaces, and `ALL_NAMESPACES`.
     pub const NETWORKS_CONFIG_MAP: &str = "copepod-alert-networks";
     pub const ALL_NAMESPACES: &str = "_all";
+
+    /// Fails if it asks for messages about releases, and its format cannot carry them.
+    pub fn check_releases(&self) -> Result<(), String> {
+        match self.format {
+            ReceiverFormat::Alertmanager | ReceiverFormat::Heartbeat if self.releases => {
+                Err("messages about releases need the format slack, ntfy, mail or webhook".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// An empty field matches everything.
@@ -119,4 +132,17 @@ impl AlertSilence {
 
     /// The silences of a namespace other than `kube-system`. Each is compared with each alert.
     pub const OF_NAMESPACE_MAX: usize = 100;
+}
+
+/// A boolean as `true` or `false` in a string, because the values of a Secret are strings.
+mod flag {
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub fn serialize<S: Serializer>(value: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+    }
 }

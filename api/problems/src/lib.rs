@@ -11,6 +11,7 @@ mod node_loss;
 mod outages;
 mod reboot_record;
 mod refused_nodes;
+mod release_notices;
 mod status;
 
 pub use alert_rules::{AlertRule, AlertSeverity};
@@ -25,6 +26,7 @@ pub use node_loss::{
 pub use outages::ControlPlaneOutage;
 pub use reboot_record::RebootRecord;
 pub use refused_nodes::refused_nodes_key;
+pub use release_notices::ReleaseNotice;
 pub use status::{
     ApplicationHealth, ApplicationOverview, ReadyCount, RelatedSymptom, ScheduleOverview, StatusOverview,
     StatusProblem, StatusVerdict,

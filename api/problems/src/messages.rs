@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use copepod_api::{CollectMap, Timestamp, json::set_field, time::rfc3339};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::{Alert, AlertReceiver, AlertSeverity, ReceiverFormat};
@@ -11,10 +12,10 @@ use crate::{Alert, AlertReceiver, AlertSeverity, ReceiverFormat};
 const TEXT_BYTES_MAX: usize = 3500;
 
 /// The limit of the Slack format. Discord accepts that format too, up to 2000 characters; Slack recommends at most 4000.
-const CHAT_BYTES_MAX: usize = 2000;
+pub(crate) const CHAT_BYTES_MAX: usize = 2000;
 
 /// The limit of a title in a chat or in ntfy, which accepts 1 KB.
-const TITLE_BYTES_MAX: usize = 500;
+pub(crate) const TITLE_BYTES_MAX: usize = 500;
 
 /// The room that is reserved for the line that counts the omitted alerts.
 const FOOTER_BYTES: usize = 50;
@@ -34,18 +35,18 @@ pub struct AlertMessage {
 pub fn render(name: &str, receiver: &AlertReceiver, alerts: &[Alert], now: Timestamp) -> AlertMessage {
     let (title, cluster) = (title(&receiver.cluster, alerts), receiver.cluster.as_str());
     let firing = alerts.iter().find(|alert| alert.ended.is_none());
-    let as_json = |body: Value| (vec![("content-type", "application/json".to_owned())], body.to_string());
     let (headers, body) = match receiver.format {
-        ReceiverFormat::Webhook => as_json(webhook(name, cluster, alerts, &title)),
+        ReceiverFormat::Webhook => as_json(&webhook(name, cluster, alerts, &title)),
         ReceiverFormat::Alertmanager => {
             // Like Prometheus, let an alert outlive three missed repetitions.
             let end = now.checked_add(receiver.format.repeat_interval() * 4).unwrap_or(now);
-            as_json(alerts.iter().map(|alert| postable(cluster, alert, &rfc3339(alert.ended.unwrap_or(end)))).collect())
+            let posted = alerts.iter().map(|alert| postable(cluster, alert, &rfc3339(alert.ended.unwrap_or(end))));
+            as_json(&posted.collect::<Value>())
         }
         ReceiverFormat::Slack => {
             let heading = shorten(&escape_for_chat(&title), TITLE_BYTES_MAX) + "\n";
             let text = text_within(alerts, CHAT_BYTES_MAX - heading.len(), escape_for_chat);
-            as_json(json!({"text": format!("{heading}{text}"), "mrkdwn": false, "unfurl_links": false}))
+            as_json(&chat_body(&format!("{heading}{text}")))
         }
         ReceiverFormat::Ntfy => {
             let (priority, tag) = match firing.map(|alert| alert.severity) {
@@ -53,18 +54,27 @@ pub fn render(name: &str, receiver: &AlertReceiver, alerts: &[Alert], now: Times
                 Some(AlertSeverity::Warning) => ("default", "warning"),
                 None => ("low", "white_check_mark"),
             };
-            let title = shorten(&title, TITLE_BYTES_MAX);
-            let headers = [
-                ("content-type", "text/plain; charset=utf-8"),
-                ("title", title.as_str()),
-                ("priority", priority),
-                ("tags", tag),
-            ];
-            (headers.map(|(name, value)| (name, value.to_owned())).to_vec(), text(alerts))
+            (ntfy_headers(&shorten(&title, TITLE_BYTES_MAX), priority, tag), text(alerts))
         }
         ReceiverFormat::Mail | ReceiverFormat::Heartbeat => (Vec::new(), text(alerts)),
     };
     AlertMessage { title, headers, body }
+}
+
+/// Returns the headers and the body of a request.
+pub(crate) fn as_json(body: &impl Serialize) -> (Vec<(&'static str, String)>, String) {
+    (vec![("content-type", "application/json".to_owned())], json!(body).to_string())
+}
+
+/// The text must be escaped already.
+pub(crate) fn chat_body(text: &str) -> Value {
+    json!({"text": text, "mrkdwn": false, "unfurl_links": false})
+}
+
+pub(crate) fn ntfy_headers(title: &str, priority: &str, tag: &str) -> Vec<(&'static str, String)> {
+    let headers =
+        [("content-type", "text/plain; charset=utf-8"), ("title", title), ("priority", priority), ("tags", tag)];
+    headers.map(|(name, value)| (name, value.to_owned())).to_vec()
 }
 
 fn place(alert: &Alert) -> String {
@@ -103,12 +113,13 @@ fn title(cluster: &str, alerts: &[Alert]) -> String {
     title.replace(char::is_control, "?")
 }
 
-/// Escapes Slack's markup, and plain mentions, which notify people in Mattermost and Discord.
-fn escape_for_chat(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}")
+/// Escapes Slack's markup, and the plain mentions and Markdown links of Mattermost and Discord.
+pub(crate) fn escape_for_chat(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    text.replace('@', "@\u{200b}").replace("](", "]\u{200b}(")
 }
 
-fn shorten(text: &str, bytes_max: usize) -> String {
+pub(crate) fn shorten(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
     }

@@ -322,7 +322,7 @@ impl AlertLedger {
 
         // A site recovers after its cause has gone, so a new diagnosis would blame something else.
         if change == (AlertSeverity::Critical, AlertSeverity::Warning) && is_site_alert(&alert.name) {
-            alert.message.insert_str(0, "fewer requests fail now; during the outage: ");
+            alert.message = short_line(&format!("fewer requests fail now; during the outage: {}", alert.message));
             return;
         }
         alert.message = current.message;
@@ -395,19 +395,21 @@ impl AlertLedger {
         }
     }
 
-    /// Keeps the first reason: a proxy may word it differently each time, and each change of the ledger is a write.
     pub fn note_failure(&mut self, receiver: String, error: &str) {
-        if namespace_of(&receiver).is_none() || self.errors.len() < ERRORS_MAX {
-            self.errors
-                .entry(receiver)
-                .or_insert_with(|| error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
-        }
+        note_failure(&mut self.errors, receiver, error);
     }
 
     /// Forgets receivers that were removed.
     pub fn retain_receivers(&mut self, exists: impl Fn(&str) -> bool) {
         self.errors.retain(|name, _| exists(name));
         self.alerts.iter_mut().for_each(|alert| alert.told.retain(|name| exists(name)));
+    }
+}
+
+/// Keeps the first reason: a proxy may word it differently each time, and each change of the errors is a write.
+pub(crate) fn note_failure(errors: &mut BTreeMap<String, String>, receiver: String, error: &str) {
+    if namespace_of(&receiver).is_none() || errors.len() < ERRORS_MAX {
+        errors.entry(receiver).or_insert_with(|| error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned());
     }
 }
 

@@ -12,6 +12,8 @@
 //! People read the same symptoms with their current text (`open_alerts`), grouped by cause (`status`), or as
 //! part of the diagnosis of an object (`why`).
 //!
+//! Messages about finished releases do have a queue (`release_feed`), because they report events instead of a state.
+//!
 //! Receivers are Secrets and silences are a ConfigMap (`settings`), so RBAC, backups and `apply` work on them as on
 //! anything else. `monitoring/src/alerting.rs` has the clock and the network.
 
@@ -24,6 +26,7 @@ mod open_alerts;
 mod planned_work;
 mod receiver_health;
 mod receiver_networks;
+mod release_feed;
 mod rules;
 mod settings;
 mod sites;
@@ -45,6 +48,7 @@ pub use open_alerts::{DIAGNOSES_MAX, OpenAlert};
 pub use planned_work::PlannedWork;
 pub use receiver_health::{alerts_reach_nobody, receiver_symptoms, recovery_probe};
 pub use receiver_networks::{ReceiverNetworks, as_routed};
+pub use release_feed::{DueNotice, ReleaseFeed};
 pub use rules::{Symptom, certificate_symptoms, symptoms};
 pub use settings::{namespace_of, receivers, silences};
 pub use sites::{SiteWatch, is_site_alert};

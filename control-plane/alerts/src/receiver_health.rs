@@ -77,7 +77,7 @@ pub fn recovery_probe(ledger: &AlertLedger, id: &str, now: Timestamp) -> Option<
 }
 
 /// Returns the Secret of a receiver.
-fn receiver_subject(id: &str) -> FindingSubject {
+pub(crate) fn receiver_subject(id: &str) -> FindingSubject {
     let (namespace, name) = id.split_once('/').unwrap_or((ALERTS_NAMESPACE, id));
     let secret = format!("{}{name}", AlertReceiver::SECRET_PREFIX);
     FindingSubject::new(&Key::new(SECRETS, namespace, secret.as_str()), "Secret")

@@ -57,7 +57,10 @@ fn receiver(secret: &Object) -> Result<AlertReceiver, String> {
     let data = secret.decoded::<Secret>().map_err(|error| format!("invalid Secret: {error}"))?.data.unwrap_or_default();
     let text = |bytes: &[u8]| copepod_api::decode_text_lossy(bytes).trim().to_owned();
     let fields: BTreeMap<&String, String> = data.iter().map(|(key, value)| (key, text(&value.0))).collect_map();
-    serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"))
+    let receiver: AlertReceiver =
+        serde_json::from_value(json!(fields)).map_err(|error| format!("invalid Secret: {error}"))?;
+    receiver.check_releases()?;
+    Ok(receiver)
 }
 
 /// The silences in force, by id.

@@ -18,6 +18,7 @@ mod outages;
 mod overview;
 mod port_checks;
 mod records;
+mod release_messages;
 mod servers;
 mod state_comparison;
 mod webhook_refusals;
@@ -29,7 +30,8 @@ use std::{
 };
 
 use copepod_alerts::{
-    AlertLedger, AlertRule, LEDGER_CONFIG_MAP, OpenAlert, PlannedWork, SiteWatch, Symptom, refused_nodes_key,
+    AlertLedger, AlertRule, LEDGER_CONFIG_MAP, OpenAlert, PlannedWork, ReleaseFeed, SiteWatch, Symptom,
+    refused_nodes_key,
 };
 use copepod_api::{AtomicHistogram, Key, Timestamp, resource::NODES};
 use copepod_apiserver::Tunnels;
@@ -37,7 +39,7 @@ use copepod_base::{lock, task};
 use copepod_diagnosis::{FindingSubject, REPORT_BUG};
 use copepod_nodes::{NodeHub, TrafficReader};
 use copepod_replica::Replica;
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use futures::future::BoxFuture;
 
 pub use disks::{DiskWatch, ServerDisk};
@@ -91,6 +93,7 @@ impl ClusterAlerts {
                 self.losses.run(&*self.store),
                 measured.run(&*self.store, &*self.tunnels),
                 self.states.run(&self.replica, &self.name),
+                release_messages::run(&*self.store, &self.replica),
                 self.evaluate(&measured, renewed)
             );
         })
@@ -142,7 +145,8 @@ impl ClusterAlerts {
                     *lock(&last_found) = found;
                 }
                 symptoms.extend(lock(&last_found).iter().cloned());
-                symptoms.extend(copepod_alerts::receiver_symptoms(&copepod_alerts::receivers(&view), &ledger.errors));
+                let errors = delivery_errors(&view, &ledger);
+                symptoms.extend(copepod_alerts::receiver_symptoms(&copepod_alerts::receivers(&view), &errors));
                 let alerts = OpenAlert::evaluate(&mut ledger, &view, symptoms, &planned, Timestamp::now());
                 (ledger, Some(alerts))
             };
@@ -223,6 +227,13 @@ impl ClusterAlerts {
         }
         symptoms
     }
+}
+
+/// Returns, by receiver, why its last alert or its last message about a release failed.
+fn delivery_errors(view: &View, ledger: &AlertLedger) -> BTreeMap<String, String> {
+    let mut errors = ReleaseFeed::load(view).errors;
+    errors.extend(ledger.errors.clone());
+    errors
 }
 
 fn panic_symptom(report: PanicReport) -> Symptom {

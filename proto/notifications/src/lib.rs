@@ -38,6 +38,7 @@ const LOGIN_ADVICE: &str = "in a user name or password, write / as %2F, ? as %3F
 /// Says what is wrong with the settings of a receiver, without sending anything.
 pub fn check_receiver(receiver: &AlertReceiver) -> Result<(), String> {
     let message = render("", receiver, &[], Timestamp::now());
+    receiver.check_releases()?;
     trust(receiver)?;
     match receiver.format {
         ReceiverFormat::Mail => mail(receiver, message).map(drop),

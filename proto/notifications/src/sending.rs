@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use copepod_api::{Timestamp, error_chain};
+use copepod_api::error_chain;
 use copepod_base::task;
-use copepod_problems::{Alert, AlertReceiver, ReceiverFormat, render};
+use copepod_problems::{AlertMessage, AlertReceiver, ReceiverFormat};
 use copepod_transport::pool::PooledClient;
 use http_body_util::{BodyExt, Limited};
 
@@ -24,12 +24,10 @@ const ERROR_CODE_BYTES_MAX: usize = 64;
 /// With `addresses`, it connects to one of these and to nothing else: the host is not resolved again. Such a
 /// receiver belongs to a namespace, whose users must not read pages through a server, so only an error code is quoted.
 pub async fn send(
-    name: &str,
     receiver: &AlertReceiver,
-    alerts: &[Alert],
+    message: AlertMessage,
     addresses: Option<Vec<SocketAddr>>,
 ) -> Result<(), NotificationFailure> {
-    let message = render(name, receiver, alerts, Timestamp::now());
     if receiver.format == ReceiverFormat::Mail {
         let (server, mail) = mail(receiver, message)?;
         let server = MailServer { addresses, ..server };

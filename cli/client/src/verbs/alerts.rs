@@ -36,7 +36,7 @@ enum AlertsCommand {
   copepod alerts add-receiver phone https://ntfy.example.org/alerts --format ntfy
   copepod alerts add-receiver ops smtp://mail.example.org --from copepod@example.org --to ops@example.org
   copepod alerts add-receiver watchdog https://ping.example.org/1234 --format heartbeat
-  copepod alerts add-receiver team https://chat.example.org/hooks/1234 -n shop")]
+  copepod alerts add-receiver team https://chat.example.org/hooks/1234 -n shop --releases")]
     AddReceiver(Box<ReceiverArgs>),
     /// Remove an alert receiver
     #[command(after_help = "Examples:\n  copepod alerts remove-receiver phone")]
@@ -126,7 +126,11 @@ async fn print(client: &Client, namespace: &str, is_json: bool) -> CliResult {
     match answer["receivers"].as_array() {
         Some(all) if all.is_empty() => say!("\nnobody is notified; add a receiver with `copepod alerts add-receiver`"),
         Some(all) => {
-            let rows = all.iter().map(|it| ["name", "format", "error"].map(|field| or(&it[field], "-")).to_vec());
+            let rows = all.iter().map(|it| {
+                let [name, format, error, releases] = ["name", "format", "error", "releases"].map(|field| &it[field]);
+                let releases = if *releases == true { ", with releases" } else { "" };
+                vec![or(name, "-"), or(format, "-") + releases, or(error, "-")]
+            });
             print_table(&["RECEIVER", "FORMAT", "LAST ERROR"], rows.collect());
         }
         None => (),

@@ -162,6 +162,17 @@ fn a_sudden_outage_is_one_notification() {
 }
 
 #[test]
+fn the_text_of_a_recovering_site_stays_within_its_budget() {
+    let mut shop = Shop::open(60);
+    shop.pass(300, Pods::Ready, 60, Answers::Errors);
+    shop.ledger.alerts[0].message = "ä".repeat(300);
+
+    shop.pass(300, Pods::Ready, 60, Answers::Some(10));
+    let message = &shop.ledger.alerts[0].message;
+    assert!(message.starts_with("fewer requests fail now") && message.len() <= 600, "{message}");
+}
+
+#[test]
 fn errors_that_rise_and_fall_are_one_alert_that_is_resolved_at_their_end() {
     for per_minute in [60, 600] {
         let mut shop = Shop::open(per_minute);

@@ -20,7 +20,8 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::{
-    ClusterAlerts, delivery::Courier, disks, metrics, observations::Survey, overview, port_checks, servers::server,
+    ClusterAlerts, delivery::Courier, delivery_errors, disks, metrics, observations::Survey, overview, port_checks,
+    servers::server,
 };
 
 impl ClusterAlerts {
@@ -218,11 +219,12 @@ fn add_settings(answer: &mut Value, view: &View, namespace: &str, may_read: &dyn
         None => sees_all,
         Some(own) => (namespace.is_empty() || namespace == own) && may_read(&key_in(own)),
     };
-    let errors = AlertLedger::load(view, now).errors;
+    let errors = delivery_errors(view, &AlertLedger::load(view, now));
     let receivers = copepod_alerts::receivers(view).into_iter();
     let receivers = receivers.filter(|(id, _)| is_shown(id, |own| Key::new(SECRETS, own, ""))).map(|(id, receiver)| {
         let (format, invalid) = (receiver.as_ref().ok().map(|it| it.format), receiver.as_ref().err());
-        json!({"name": id, "format": format, "error": invalid.or(errors.get(&id))})
+        let releases = receiver.as_ref().is_ok_and(|it| it.releases);
+        json!({"name": id, "format": format, "releases": releases, "error": invalid.or(errors.get(&id))})
     });
     let receivers: Vec<Value> = receivers.collect();
     // An empty list says that nobody is notified.

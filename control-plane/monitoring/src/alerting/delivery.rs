@@ -3,9 +3,10 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use copepod_alerts::{Alert, AlertReceiver, ReceiverNetworks, as_routed, namespace_of};
-use copepod_api::cidr::IpNet;
+use copepod_api::{Timestamp, cidr::IpNet};
 use copepod_base::task;
 use copepod_notifications::NotificationFailure;
+use copepod_problems::{AlertMessage, render};
 use copepod_replica::{RaftMember, Replica};
 use copepod_store::View;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
@@ -22,6 +23,15 @@ impl Courier {
     }
 
     pub async fn send(&self, id: &str, receiver: &AlertReceiver, alerts: &[Alert]) -> Result<(), NotificationFailure> {
+        self.send_message(id, receiver, render(id, receiver, alerts, Timestamp::now())).await
+    }
+
+    pub async fn send_message(
+        &self,
+        id: &str,
+        receiver: &AlertReceiver,
+        message: AlertMessage,
+    ) -> Result<(), NotificationFailure> {
         if self.view.is_rehearsal() {
             return Err("this cluster is a rehearsal, and sends no alerts".to_owned().into());
         }
@@ -30,7 +40,7 @@ impl Courier {
             Some(namespace) => Some(self.permitted(namespace, copepod_notifications::destination(receiver)?).await?),
             None => None,
         };
-        copepod_notifications::send(id, receiver, alerts, addresses).await
+        copepod_notifications::send(receiver, message, addresses).await
     }
 
     /// The addresses of a host and port that the receivers of a namespace may reach. Fails if there is none.

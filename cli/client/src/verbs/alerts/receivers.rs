@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::Args;
 use copepod_api::{
-    CollectMap,
+    CollectMap, Gate,
     cidr::{self, IpNet},
     percent_encoding::encode,
     validation::names,
@@ -48,6 +48,9 @@ pub struct ReceiverArgs {
     /// Recipient address (required for email); can be repeated
     #[arg(long, value_name = "ADDRESS")]
     to: Vec<String>,
+    /// Also send a message for each finished release
+    #[arg(long)]
+    releases: bool,
 }
 
 #[derive(Args)]
@@ -111,6 +114,7 @@ fn settings(args: ReceiverArgs, client: &Client) -> CliResult<AlertReceiver> {
         cluster: args.cluster_name.unwrap_or(client.address().to_owned()),
         from: args.from.unwrap_or_default(),
         to: args.to.join(", "),
+        releases: args.releases,
     };
     match (receiver.format == ReceiverFormat::Mail, receiver.from.is_empty(), receiver.to.is_empty()) {
         (true, false, false) if !receiver.token.is_empty() => {
@@ -128,6 +132,12 @@ pub async fn add(args: ReceiverArgs, client: &Client, namespace: Option<&str>) -
     let name = args.name.clone();
     names::dns_label(&name).context(format!("invalid name {name:?}"))?;
     let receiver = settings(args, client)?;
+    if receiver.releases
+        && let Some(limits) = client.limits().await?
+    {
+        limits.level.require(Gate::ReleaseMessages, "--releases").map_err(CliError::new)?;
+    }
+
     let home = home_of(client, namespace).await?;
     let id = home::id(home, &name);
     if home != ALERTS_NAMESPACE {
@@ -143,7 +153,12 @@ pub async fn add(args: ReceiverArgs, client: &Client, namespace: Option<&str>) -
         Err(status) if status.code() == 409 => secrets.replace(&secret, &object).await?.map(|_| "replaced")?,
         created => created.map(|_| "added")?,
     };
-    let scope = if home == ALERTS_NAMESPACE { String::new() } else { format!(" for the alerts of {home}") };
+    let scope = match (home, receiver.releases) {
+        (ALERTS_NAMESPACE, false) => String::new(),
+        (ALERTS_NAMESPACE, true) => " for alerts and releases".to_owned(),
+        (_, false) => format!(" for the alerts of {home}"),
+        (_, true) => format!(" for the alerts and releases of {home}"),
+    };
     say!("receiver {name} {change} ({}){scope}; try it with `copepod alerts test {id}`", text(&fields["format"]));
     Ok(())
 }
