@@ -5,11 +5,14 @@
 //! lost, and each backup is complete without the others' manifests.
 
 mod catalog;
+mod compaction;
+mod concurrent;
 mod damage;
 mod files;
 mod images;
 mod keys;
 mod lineage;
+mod manifest_cache;
 mod marks;
 mod packs;
 mod prune;
@@ -23,14 +26,14 @@ mod verification;
 mod write;
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     io,
     num::NonZeroU32,
     path::PathBuf,
     sync::{Arc, Mutex},
 };
 
-use copepod_api::{Timestamp, time::SignedDuration};
+use copepod_api::{CollectMap, Timestamp, time::SignedDuration};
 use copepod_archive::{ContentId, PackId, PackRange, about, malformed};
 use copepod_base::lock;
 use ring::digest::{SHA256, digest};
@@ -74,7 +77,7 @@ pub struct BackupRepository {
     keys: Arc<RepositoryKeys>,
     /// The manifests that have been read, by id. They never change, and a backup with its prune needs each several times.
     manifests: Arc<Mutex<HashMap<String, BackupManifest>>>,
-    /// The directory in which backups cache trees.
+    /// The directory in which trees and manifests are cached.
     cache: Option<PathBuf>,
     /// Of the cluster whose backups are saved.
     lineage: ClusterLineage,
@@ -262,8 +265,12 @@ impl BackupRepository {
 
     /// The oldest first.
     pub fn ids(&self) -> io::Result<Vec<String>> {
-        let ids = self.store.list(BACKUPS)?.into_iter().map(|(name, _)| name).filter(|name| is_id(name));
-        Ok(ids.collect::<BTreeSet<_>>().into_iter().collect())
+        Ok(self.manifest_sizes()?.into_keys().collect())
+    }
+
+    /// Lists the size of each manifest by its id.
+    fn manifest_sizes(&self) -> io::Result<BTreeMap<String, u64>> {
+        Ok(self.store.list(BACKUPS)?.into_iter().filter(|(name, _)| is_id(name)).collect_map())
     }
 
     pub fn manifest(&self, id: &str) -> io::Result<BackupManifest> {
@@ -271,9 +278,14 @@ impl BackupRepository {
             return Ok(manifest.clone());
         }
 
+        self.open_manifest(id, &self.store.get(&format!("{BACKUPS}/{id}"), None)?)
+    }
+
+    /// Decodes a manifest, and remembers it.
+    fn open_manifest(&self, id: &str, sealed: &[u8]) -> io::Result<BackupManifest> {
         let name = format!("{BACKUPS}/{id}");
-        let manifest: BackupManifest =
-            serde_json::from_slice(&self.read_sealed(&name)?).map_err(|error| about(&name)(error.into()))?;
+        let json = self.keys.open(name.as_bytes(), sealed).map_err(about(&name))?;
+        let manifest: BackupManifest = serde_json::from_slice(&json).map_err(|error| about(&name)(error.into()))?;
         lock(&self.manifests).insert(id.to_owned(), manifest.clone());
         Ok(manifest)
     }

@@ -2,6 +2,7 @@
 
 mod ahead;
 mod faulty_store;
+mod frequent;
 mod images;
 mod passwords;
 mod s3;

@@ -13,7 +13,9 @@ use std::{
 use copepod_api::{CollectMap, Timestamp};
 use copepod_archive::TreeTotals;
 
-use super::{BackupManifest, BackupRepository, BackupRetention, ClusterLineage, StoredVolume};
+use super::{
+    BackupManifest, BackupRepository, BackupRetention, ClusterLineage, StoredVolume, manifest_cache::UNCACHED_MANIFESTS,
+};
 use crate::{SavedImage, SavedVolume};
 
 /// All backups of a repository.
@@ -117,24 +119,40 @@ impl BackupRepository {
 
     pub(super) fn catalog_of_newest(&self, n_backups: usize) -> io::Result<BackupCatalog> {
         let mut catalog = self.read_manifests(n_backups)?;
-        self.mark_damage(&mut catalog.manifests)?;
+        self.mark_damage(&mut catalog.manifests, &self.list_packs()?)?;
         Ok(catalog)
     }
 
     /// Reads the newest manifests, without looking at their packs.
     pub(super) fn read_manifests(&self, n_backups: usize) -> io::Result<BackupCatalog> {
+        let listed: Vec<_> = self.manifest_sizes()?.into_iter().rev().take(n_backups).enumerate().collect();
+        let read = self.request_each(&listed, |(age, (id, size))| {
+            let manifest = if *age < UNCACHED_MANIFESTS { self.manifest(id) } else { self.cached_manifest(id, *size) };
+            match manifest.map_err(|error| (error.kind(), error)) {
+                Ok(manifest) => Ok(ListedManifest::Intact(Box::new(manifest))),
+                Err((io::ErrorKind::NotFound, _)) => Ok(ListedManifest::Pruned),
+                Err((io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof, _)) => Ok(ListedManifest::Damaged),
+                Err((_, error)) => Err(error),
+            }
+        })?;
+
         let mut catalog = BackupCatalog::default();
-        for id in self.ids()?.into_iter().rev().take(n_backups) {
-            match self.manifest(&id).map_err(|error| (error.kind(), error)) {
-                Ok(manifest) => catalog.manifests.push(manifest),
-                // It was pruned meanwhile.
-                Err((io::ErrorKind::NotFound, _)) => (),
-                Err((io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof, _)) => catalog.damaged.push(id),
-                Err((_, error)) => return Err(error),
+        for ((_, (id, _)), manifest) in listed.into_iter().zip(read) {
+            match manifest {
+                ListedManifest::Intact(manifest) => catalog.manifests.push(*manifest),
+                ListedManifest::Pruned => (),
+                ListedManifest::Damaged => catalog.damaged.push(id),
             }
         }
         Ok(catalog)
     }
+}
+
+/// What became of a manifest between its listing and its download.
+enum ListedManifest {
+    Intact(Box<BackupManifest>),
+    Pruned,
+    Damaged,
 }
 
 /// What retention decides about the backups that are older than those to keep.

@@ -4,12 +4,15 @@
 //! for everybody else. A record is only a hint where to look: the piece is read again each time, so a pack that has been
 //! put back counts as intact at once.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, HashMap},
+    io,
+};
 
 use copepod_api::{Timestamp, join_first};
 use copepod_archive::{PackId, PackRange};
 
-use super::{BackupCatalog, BackupManifest, BackupRepository, DAMAGE, parse_pack};
+use super::{BackupCatalog, BackupManifest, BackupRepository, DAMAGE, IMAGE_PACKS, PACKS, parse_pack};
 use crate::hex;
 
 /// How many of the newest backups are checked after each backup. A repository that is never pruned may have thousands.
@@ -17,6 +20,9 @@ const BACKUPS_CHECKED_MAX: usize = 200;
 
 /// How many ids a message lists.
 const IDS_SHOWN_MAX: usize = 3;
+
+/// The files in both folders of packs, each with its folder, name and size. A large repository needs several requests for it.
+pub(super) struct PackListing(pub Vec<(&'static str, String, u64)>);
 
 impl BackupRepository {
     /// Describes the known damage, and says what to do about it.
@@ -30,11 +36,23 @@ impl BackupRepository {
         if sentences.is_empty() { None } else { Some(sentences.join("; ")) }
     }
 
-    /// Sets the damage of each manifest.
-    pub(super) fn mark_damage(&self, manifests: &mut Vec<BackupManifest>) -> io::Result<()> {
-        let mut intact = self.intact_packs()?;
-        if manifests.iter().any(|manifest| !manifest.images.is_empty()) {
-            intact.extend(self.for_images().intact_packs()?);
+    pub(super) fn list_packs(&self) -> io::Result<PackListing> {
+        let folders = self.request_each(&[PACKS, IMAGE_PACKS], |folder| {
+            Ok(self.store.list(folder)?.into_iter().map(|(name, size)| (*folder, name, size)).collect::<Vec<_>>())
+        })?;
+        Ok(PackListing(folders.concat()))
+    }
+
+    /// Sets the damage of each manifest. The packs must have been listed after the manifests.
+    pub(super) fn mark_damage(&self, manifests: &mut Vec<BackupManifest>, listing: &PackListing) -> io::Result<()> {
+        let mut intact: HashMap<PackId, &'static str> =
+            listing.0.iter().filter_map(|(folder, name, _)| Some((parse_pack(name)?, *folder))).collect();
+        for (_, range) in self.damage_records()? {
+            if let Some(&folder) = intact.get(&range.pack)
+                && !(BackupRepository { folder, ..self.clone() }).is_intact(range)?
+            {
+                intact.remove(&range.pack);
+            }
         }
 
         for manifest in manifests.iter_mut() {

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     io::{self, Read, Write},
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
 };
 
 use copepod_archive::{ContentId, PackId, PackRange, about, malformed};
@@ -22,13 +22,11 @@ const PACK_BYTES: usize = 16 << 20;
 /// The size of the pieces of a stream before they are compressed.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// Reading so much in vain costs less than another request.
-const GAP_BYTES_MAX: u32 = 64 << 10;
+/// Reading so much in vain costs less than another request. The blocks that a backup needs of an old pack are that far apart.
+const GAP_BYTES_MAX: u32 = 256 << 10;
 
 /// A request ends with the piece that crosses a multiple of this. Short ones can run side by side, and reuse memory.
 const RUN_BYTES: u32 = 4 << 20;
-
-const READS_AT_ONCE: usize = 8;
 
 fn place(pack: &PackId, offset: u32) -> Vec<u8> {
     [&pack[..], &offset.to_le_bytes()].concat()
@@ -270,17 +268,7 @@ impl BackupRepository {
     }
 
     fn read_runs<T: Send>(&self, runs: &[&[PackRange]], keep: fn(Vec<u8>) -> T) -> io::Result<Vec<T>> {
-        let mut pieces = Vec::new();
-        for runs in runs.chunks(READS_AT_ONCE) {
-            let read: Vec<_> = thread::scope(|scope| {
-                let readers: Vec<_> = runs.iter().map(|run| scope.spawn(move || self.read_run(run, keep))).collect();
-                readers.into_iter().map(|reader| reader.join().unwrap_or_else(|_| Err(has_panicked()))).collect()
-            });
-            for run in read {
-                pieces.extend(run?);
-            }
-        }
-        Ok(pieces)
+        Ok(self.request_each(runs, |run| self.read_run(run, keep))?.into_iter().flatten().collect())
     }
 
     /// Reads pieces of one pack, sorted by their offsets, with one request.

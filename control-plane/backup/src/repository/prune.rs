@@ -1,7 +1,7 @@
 //! Removes old backups, and the packs that no backup needs any more.
 //!
 //! There is no lock. A backup sets its mark before it reads any manifest or upload record, and takes it away after it has
-//! written its own manifest. Pruning removes manifests and records, lists the packs, and reads what is left. It removes packs
+//! written its own manifest. Pruning lists the packs, removes manifests and records, and reads what is left. It removes packs
 //! only if it finds no mark before or after that reading, and no manifest that it has not read. So a backup that it does not
 //! see either has its manifest read, or began too late to refer to anything that goes.
 
@@ -14,8 +14,9 @@ use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_archive::{PackId, malformed};
 
 use super::{
-    BACKUPS, BackupCatalog, BackupManifest, BackupRepository, BackupRetention, IMAGE_PACKS, PACKS, id_after,
-    parse_pack, time_of,
+    BACKUPS, BackupCatalog, BackupManifest, BackupRepository, BackupRetention,
+    damage::PackListing,
+    id_after, parse_pack, time_of,
     uploads::{PackOwner, UploadRecord},
 };
 use crate::{size_for_people, store::is_protected};
@@ -31,6 +32,8 @@ pub struct PruneSummary {
     pub is_skipped: bool,
     /// Another backup is being written, so packs stay until the next time.
     pub is_put_off: bool,
+    /// The repository was checked for damage, and has none.
+    pub is_intact: bool,
     is_versioned: bool,
     /// A lock of the bucket has protected something that has expired.
     is_locked: bool,
@@ -76,7 +79,10 @@ impl BackupRepository {
     /// Applies a retention to the series that the backup `id` belongs to: the backups of this copy of the cluster with
     /// its schedule and selector.
     pub fn prune(&self, id: &str, retention: BackupRetention, now: Timestamp) -> io::Result<PruneSummary> {
-        let catalog = with_all_manifests(self.catalog()?)?;
+        let mut catalog = with_all_manifests(self.read_manifests(usize::MAX)?)?;
+        let packs = self.list_packs()?;
+        self.mark_damage(&mut catalog.manifests, &packs)?;
+
         // The prune of a later backup may have deleted it already.
         let Some(own) = catalog.find(id) else { return Ok(PruneSummary::default()) };
         if own.has_idle_selector() {
@@ -84,7 +90,8 @@ impl BackupRepository {
         }
 
         let plan = catalog.retention(own, retention);
-        let mut summary = PruneSummary { n_foreign: plan.n_foreign, ..PruneSummary::default() };
+        let is_intact = self.damage_in(&catalog).is_none();
+        let mut summary = PruneSummary { is_intact, n_foreign: plan.n_foreign, ..PruneSummary::default() };
         let mut expired = plan.expired;
         for (mut id, claims) in plan.last_copies {
             if let Some(backup) = catalog.find(&id).filter(|backup| backup.has_more_than(&claims))
@@ -96,7 +103,7 @@ impl BackupRepository {
         }
         expired.sort();
 
-        match self.remove(&expired, now, &mut summary) {
+        match self.remove(&expired, &packs, now, &mut summary) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => summary.is_locked = true,
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 let advice = "if deleting is forbidden on purpose, keep all backups: pass --keep 0 to \
@@ -111,7 +118,7 @@ impl BackupRepository {
     /// Deletes backups, and then all packs that no backup needs.
     pub fn delete(&self, ids: &[String], now: Timestamp) -> io::Result<PruneSummary> {
         let mut summary = PruneSummary::default();
-        self.remove(ids, now, &mut summary)?;
+        self.remove(ids, &self.list_packs()?, now, &mut summary)?;
         Ok(summary)
     }
 
@@ -133,25 +140,35 @@ impl BackupRepository {
     }
 
     /// Deletes manifests and obsolete upload records, and then packs. If the store protects a manifest, the later ones stay.
-    fn remove(&self, ids: &[String], now: Timestamp, summary: &mut PruneSummary) -> io::Result<()> {
+    fn remove(
+        &self,
+        ids: &[String],
+        packs: &PackListing,
+        now: Timestamp,
+        summary: &mut PruneSummary,
+    ) -> io::Result<()> {
         self.try_to_delete(self.obsolete_uploads(now)?.iter().map(UploadRecord::name));
         let deleted = ids
             .iter()
             .try_for_each(|id| self.store.delete(&format!("{BACKUPS}/{id}")).map(|()| summary.n_backups += 1));
 
-        let swept = self.sweep(&ids[..summary.n_backups], now, summary);
+        let swept = self.sweep(&ids[..summary.n_backups], packs, now, summary);
         summary.is_versioned = self.store.is_versioned();
         deleted.and(swept)
     }
 
     /// Lists the upload records that have expired, and those that a finished backup was not allowed to delete.
     fn obsolete_uploads(&self, now: Timestamp) -> io::Result<Vec<UploadRecord>> {
+        let mut records = self.upload_records()?;
+        if records.is_empty() {
+            return Ok(records);
+        }
+
         let mut last_saved = BTreeMap::new();
         for manifest in self.read_manifests(usize::MAX)?.manifests.iter().rev() {
             last_saved.extend(PackOwner::saved_by(manifest).into_iter().map(|owner| (owner, manifest.id.clone())));
         }
 
-        let mut records = self.upload_records()?;
         records.retain(|record| {
             last_saved.get(&record.owner).is_some_and(|id| record.attempt <= *id)
                 || time_of(&record.attempt).is_none_or(|at| now.duration_since(at) > UPLOAD_LIFETIME)
@@ -161,28 +178,36 @@ impl BackupRepository {
 
     /// Deletes the packs that nothing refers to, unless a backup is running. `deleted` are the backups just deleted, whose
     /// marks a lock may have kept.
-    fn sweep(&self, deleted: &[String], now: Timestamp, summary: &mut PruneSummary) -> io::Result<()> {
-        let mut packs = Vec::new();
-        for folder in [PACKS, IMAGE_PACKS] {
-            for (name, size) in self.store.list(folder)? {
-                // This includes what a crash has left of a pack, but nothing that somebody else has put there.
-                let pack = parse_pack(name.strip_suffix(".new").unwrap_or(&name));
-                packs.extend(pack.map(|pack| (pack, format!("{folder}/{name}"), size)));
-            }
-        }
-
+    fn sweep(
+        &self,
+        deleted: &[String],
+        packs: &PackListing,
+        now: Timestamp,
+        summary: &mut PruneSummary,
+    ) -> io::Result<()> {
         let Some((ids, needed)) = self.needed_packs(deleted, now)? else {
             summary.is_put_off = true;
             return Ok(());
         };
 
-        let mut refusal = None;
-        for (_, name, size) in packs.iter().filter(|(pack, ..)| !needed.contains(pack)) {
-            match self.store.delete(name) {
-                Ok(()) => summary.n_bytes += size,
+        // This includes what a crash has left of a pack, but nothing that somebody else has put there.
+        let is_unneeded =
+            |name: &str| parse_pack(name.strip_suffix(".new").unwrap_or(name)).is_some_and(|it| !needed.contains(&it));
+        let unneeded: Vec<_> = packs.0.iter().filter(|(_, name, _)| is_unneeded(name)).collect();
+        let outcomes = self.request_each(&unneeded, |(folder, name, size)| {
+            match self.store.delete(&format!("{folder}/{name}")) {
+                Ok(()) => Ok(Ok(*size)),
                 // The locks of other packs may have expired.
-                Err(error) if is_protected(&error) => refusal = Some(error),
-                Err(error) => return Err(error),
+                Err(error) if is_protected(&error) => Ok(Err(error)),
+                Err(error) => Err(error),
+            }
+        })?;
+
+        let mut refusal = None;
+        for outcome in outcomes {
+            match outcome {
+                Ok(size) => summary.n_bytes += size,
+                Err(error) => refusal = Some(error),
             }
         }
 

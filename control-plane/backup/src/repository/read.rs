@@ -1,7 +1,7 @@
 //! Reads one backup of a repository.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, HashSet, VecDeque},
     io::{self, Read},
     thread::JoinHandle,
 };
@@ -15,6 +15,11 @@ use crate::{BackupReader, SavedImage, SavedVolume};
 /// So much of a tree is read at once, so that chunks that lie together are fetched together. One such stretch is in use
 /// while the next is on its way.
 const STRETCH_BYTES: usize = 16 << 20;
+
+/// The blocks of a database are scattered over many packs, each of which costs a request for each stretch. So a stretch
+/// grows until its requests fetch this much on average.
+const BYTES_PER_PACK: usize = 512 << 10;
+const STRETCH_BYTES_MAX: usize = 48 << 20;
 
 type TreeReader = RecordReader<Box<dyn Read + Send>>;
 
@@ -61,10 +66,14 @@ impl TreeStretch {
         let mut records = VecDeque::new();
         let mut n_uses = BTreeMap::<PackRange, usize>::new();
         let mut n_bytes = 0;
-        while n_bytes < STRETCH_BYTES && records.back() != Some(&ArchiveRecord::End) {
+        let mut packs = HashSet::new();
+        while n_bytes < (packs.len() * BYTES_PER_PACK).clamp(STRETCH_BYTES, STRETCH_BYTES_MAX)
+            && records.back() != Some(&ArchiveRecord::End)
+        {
             let record = tree.read()?;
             if let ArchiveRecord::Chunk(FileChunk { content: ChunkContent::Stored(range), .. }) = &record {
                 n_bytes += range.length as usize;
+                packs.insert(range.pack);
                 *n_uses.entry(*range).or_default() += 1;
             }
             n_bytes += record.n_bytes_in_memory();

@@ -2,17 +2,19 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     io,
 };
 
 use copepod_api::{Timestamp, time::SignedDuration};
 use copepod_archive::{
-    ArchiveRecord, ChunkContent, ContentId, FileChunk, PackId, PackRange, RecordReader, TreeEntryKind,
+    ArchiveRecord, ChunkContent, ContentId, FileChunk, PackId, PackRange, RecordReader, TreeEntryKind, is_block,
+    placement_id,
 };
 
 use super::{
     BackupManifest, BackupRepository, StoredVolume,
+    compaction::{PackUsage, bytes_to_move},
     packs::{KnownPieces, StreamPacker, end_of},
     sha256, time_of,
     uploads::{PackOwner, UploadRecord},
@@ -25,6 +27,9 @@ const PARENTS_MAX: usize = 50;
 
 /// A full backup renews the locks of a bucket, so it reuses only recent uploads.
 const FULL_UPLOAD_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
+
+/// A node is told the offsets of at most so many chunks, which is enough for about 400 GB.
+const PLACEMENTS_MAX: usize = 1 << 20;
 
 /// What the repository had when a backup began.
 pub(super) struct EarlierData<'a> {
@@ -140,21 +145,39 @@ impl<'a> EarlierData<'a> {
         true
     }
 
-    /// Returns what a copy has, except in packs that are damaged, or of which it needs less than half. Those chunks are
-    /// stored again, so such packs expire with their backups, and a backup keeps at most twice its size alive.
+    /// Returns what a copy has, except what is in damaged packs, and what `compaction.rs` chooses to store again.
     fn shareable_content(&self, parent: &StoredVolume) -> io::Result<KnownContent> {
-        let (mut known, pieces) = self.read_tree(parent)?;
+        let (ParentTree { mut known, blocks }, pieces) = self.read_tree(parent)?;
         self.trees.borrow_mut().insert(parent.claim.uid.clone(), pieces);
 
-        // For each pack, this has the number of bytes in use, and the last piece in use.
-        let mut usage = HashMap::<PackId, (u64, PackRange)>::new();
-        for (_, range) in known.chunks.values() {
-            let (n_used, last) = usage.entry(range.pack).or_insert((0, *range));
-            *n_used += u64::from(range.length);
-            *last = (*last).max(*range);
+        let mut in_use: Vec<(PackRange, ContentId)> =
+            known.chunks.iter().map(|(id, (_, range))| (*range, *id)).collect();
+        in_use.sort_unstable();
+        let by_pack = || in_use.chunk_by(|one, next| one.0.pack == next.0.pack);
+
+        let mut usage = BTreeMap::new();
+        for chunks in by_pack().filter(|chunks| self.is_stored(&chunks[chunks.len() - 1].0)) {
+            let pack = chunks[0].0.pack;
+            let size_of = |(range, _): &(PackRange, ContentId)| u64::from(range.length);
+            let n_in_blocks = chunks.iter().filter(|(_, id)| blocks.contains(id)).map(size_of).sum();
+            usage.insert(
+                pack,
+                PackUsage { size: self.sizes[&pack], n_used: chunks.iter().map(size_of).sum(), n_in_blocks },
+            );
         }
-        usage.retain(|pack, (n_used, last)| self.is_stored(last) && self.sizes[pack] <= *n_used * 2);
-        known.chunks.retain(|_, (_, range)| usage.contains_key(&range.pack));
+
+        let moved = bytes_to_move(&usage, parent.claim.n_new_bytes);
+        for chunks in by_pack() {
+            let pack = &chunks[0].0.pack;
+            let mut n_left = if usage.contains_key(pack) { moved.get(pack).copied().unwrap_or(0) } else { u64::MAX };
+            for (range, id) in chunks {
+                if n_left == 0 {
+                    break;
+                }
+                n_left = n_left.saturating_sub(range.length.into());
+                known.chunks.remove(id);
+            }
+        }
 
         // Corruption is seldom limited to one pack, and storing everything again costs no more than reading it.
         let ranges = known.chunks.values().map(|(_, range)| *range).collect();
@@ -166,11 +189,11 @@ impl<'a> EarlierData<'a> {
         Ok(known)
     }
 
-    fn read_tree(&self, parent: &StoredVolume) -> io::Result<(KnownContent, KnownPieces)> {
+    fn read_tree(&self, parent: &StoredVolume) -> io::Result<(ParentTree, KnownPieces)> {
         let mut pieces = KnownPieces::new();
         let cache = self.repository.tree_cache(&parent.claim);
         let mut ranges = parent.tree.ranges().into_iter();
-        let known = content_of(Concatenation::of(|| {
+        let tree = content_of(Concatenation::of(|| {
             let Some(range) = ranges.next() else { return Ok(None) };
             let piece = self.repository.read_tree_piece(range, cache.as_ref())?;
             if self.is_stored(&range) {
@@ -178,7 +201,7 @@ impl<'a> EarlierData<'a> {
             }
             Ok(Some(piece))
         }))?;
-        Ok((known, pieces))
+        Ok((tree, pieces))
     }
 }
 
@@ -186,19 +209,32 @@ fn total_size<'a>(packs: impl Iterator<Item = &'a PackId>, sizes: &BTreeMap<Pack
     packs.collect::<BTreeSet<_>>().into_iter().filter_map(|pack| sizes.get(pack)).sum()
 }
 
-fn content_of(tree: impl io::Read) -> io::Result<KnownContent> {
+/// The content of a volume's previous backup.
+struct ParentTree {
+    known: KnownContent,
+    /// The chunks that are blocks of a fixed size.
+    blocks: HashSet<ContentId>,
+}
+
+fn content_of(tree: impl io::Read) -> io::Result<ParentTree> {
     let mut records = RecordReader::new(tree, 0);
     let mut known = KnownContent::default();
+    let mut blocks = HashSet::new();
     let mut file = None;
     loop {
         match records.read()? {
-            ArchiveRecord::End => return Ok(known),
+            ArchiveRecord::End => return Ok(ParentTree { known, blocks }),
             ArchiveRecord::Entry(entry) => {
                 file = if let TreeEntryKind::File { fingerprint, .. } = entry.kind { fingerprint } else { None };
                 known.files.extend(file.map(|fingerprint| (fingerprint, Vec::new())));
             }
             ArchiveRecord::Chunk(FileChunk { offset, length, id, content: ChunkContent::Stored(range) }) => {
                 known.chunks.insert(id, (length, range));
+                if is_block(offset, length) {
+                    blocks.insert(id);
+                } else if offset > 0 && known.placements.len() < PLACEMENTS_MAX {
+                    known.placements.push(placement_id(id, offset));
+                }
                 if let Some(chunks) = file.and_then(|fingerprint| known.files.get_mut(&fingerprint)) {
                     chunks.push((offset, id));
                 }

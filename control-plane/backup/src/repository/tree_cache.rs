@@ -11,7 +11,11 @@ use std::{
 
 use copepod_archive::PackRange;
 
-use super::{BackupRepository, sha256};
+use super::{
+    BackupRepository,
+    manifest_cache::{MANIFEST_LIFETIME, manifest_directory},
+    sha256,
+};
 use crate::{BackupStore, DirectoryStore, SavedVolume, hex};
 
 /// Smaller pieces are downloaded, and thus verified, by every backup.
@@ -27,9 +31,10 @@ pub(super) struct TreeCache {
 }
 
 impl BackupRepository {
-    /// Makes backups cache trees in this directory, which several repositories may share.
+    /// Caches trees and manifests in this directory, which several repositories may share.
     pub fn with_cache(self, directory: PathBuf) -> BackupRepository {
-        remove_expired(&directory);
+        remove_expired(&directory, LIFETIME);
+        remove_expired(&manifest_directory(&directory), MANIFEST_LIFETIME);
         BackupRepository { cache: Some(directory).filter(|_| self.store.is_remote()), ..self }
     }
 
@@ -65,10 +70,10 @@ impl TreeCache {
     }
 }
 
-fn remove_expired(directory: &Path) {
+fn remove_expired(directory: &Path, lifetime: Duration) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let written = entry.metadata().and_then(|file| file.modified());
-        if written.is_ok_and(|written| !written.elapsed().is_ok_and(|age| age < LIFETIME)) {
+        if written.is_ok_and(|written| !written.elapsed().is_ok_and(|age| age < lifetime)) {
             let _ = fs::remove_file(entry.path());
         }
     }

@@ -56,6 +56,8 @@ pub(super) struct TakenBackup {
     pub volumes: Vec<SavedVolume>,
     /// Something was not saved because its node was unreachable.
     pub has_met_outage: bool,
+    /// The prune has checked the repository for damage, and found none.
+    is_intact: bool,
 }
 
 /// The cluster as its leader reads it.
@@ -90,7 +92,8 @@ impl LeaderSource {
         findings.push(warning.map_or(RepositoryFinding::OffMachine, RepositoryFinding::SameMachine));
 
         let mut taken = self.save_and_prune(order, &repository)?;
-        match repository.damage() {
+        let damage = if taken.is_intact { Ok(None) } else { repository.damage() };
+        match damage {
             Ok(damage) => findings.push(damage.map_or(RepositoryFinding::Intact, RepositoryFinding::Damaged)),
             Err(error) => taken.problems.push(format!("the repository could not be checked for damage: {error}")),
         }
@@ -109,7 +112,9 @@ impl LeaderSource {
         let (id, report) = repository.save(self, &scope, &order.schedule, false)?;
         let (mut problems, mut summary) = (problems_of(&report), vec![summary_of(&report)]);
         let retention = repositories::retention(&order.spec, order.n_kept);
-        match (order.n_kept > 0).then(|| repository.prune(&id, retention, Timestamp::now())) {
+        let pruned = (order.n_kept > 0).then(|| repository.prune(&id, retention, Timestamp::now()));
+        let is_intact = matches!(&pruned, Some(Ok(pruned)) if pruned.is_intact);
+        match pruned {
             Some(Ok(pruned)) if pruned.is_skipped => problems.extend(pruned.lines()),
             Some(Ok(pruned)) => summary.extend(pruned.lines()),
             Some(Err(error)) => problems.push(format!("old backups could not be deleted: {error}")),
@@ -126,6 +131,7 @@ impl LeaderSource {
             coverage: BackupCoverage { left_out, encrypted: repository.is_encrypted() },
             volumes: report.volumes,
             has_met_outage: self.has_met_outage.load(Ordering::Relaxed),
+            is_intact,
         })
     }
 

@@ -95,7 +95,7 @@ fn reuse_or_connect(
     }
     drop(cache);
 
-    let repository = connect(backups, schedule, spec)?;
+    let repository = connect(backups, schedule, spec)?.with_cache(backups.cache_dir.clone());
     repository.watch_retries(|_| false);
     let opened = OpenedRepository { spec: spec.clone(), repository: repository.clone(), since: Instant::now() };
     lock(&backups.repositories.opened).insert(schedule.to_owned(), opened);

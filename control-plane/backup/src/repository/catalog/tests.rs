@@ -151,7 +151,7 @@ fn a_preview_lists_what_the_next_complete_backup_deletes_or_trims() {
 /// Takes a backup every so many minutes and prunes after each. Returns the ages in minutes of those that are left, and
 /// of those with a good copy of `a`.
 fn after_many(n_backups: usize, minutes: i64, words: impl Fn(usize) -> &'static str) -> [Vec<i64>; 2] {
-    let retention = BackupRetention { last: 2, hourly: 3, daily: 3, weekly: 3 };
+    let retention = BackupRetention { hourly: 3, daily: 3, weekly: 3, ..BackupRetention::last(2) };
     let mut catalog = BackupCatalog::default();
     for n in 0..n_backups {
         // From a Monday at midnight.
