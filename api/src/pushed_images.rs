@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::{ByteString, api::core::v1::PodSpec};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -239,11 +239,45 @@ pub struct PushedBlob {
 }
 
 /// A blob whose pieces were sent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PiecedBlob {
     pub blob: PushedBlob,
     /// The digests of the pieces, in order.
     pub pieces: Vec<String>,
+    /// The only piece of a small blob, compressed. It replaces `pieces`, and saves a round trip.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inline: Option<ByteString>,
+}
+
+/// Asks a node to rebuild a layer from a delta against other layers of the namespace.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LayerRebuild {
+    /// The digest and the size of the uncompressed archive that must result.
+    pub archive: PushedBlob,
+    /// The blobs that the delta refers to by their position. One that it does not use is `None`.
+    pub sources: Vec<Option<String>>,
+    pub delta: PiecedBlob,
+}
+
+/// Tells a node which registry may have layers of an image that is about to be pushed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BaseImageHint {
+    pub image: String,
+    /// The uncompressed digests of the layers that are needed, if they are known.
+    pub diff_ids: Option<BTreeSet<String>>,
+}
+
+/// The state of the layers that a node pulls for a `BaseImageHint`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BasePullReport {
+    /// The layers that are not verified yet.
+    pub pending: Vec<VerifiedLayer>,
+    /// The layers that the namespace now has.
+    pub stored: Vec<VerifiedLayer>,
+    /// How many bytes of all these layers have arrived.
+    pub received: u64,
 }
 
 /// What a namespace has on a node, and a push therefore does not have to read or send.
@@ -255,7 +289,7 @@ pub struct PushInventory {
     pub pieces: Vec<String>,
 }
 
-/// A layer of a sealed image.
+/// A layer whose uncompressed digest a node has verified for the namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VerifiedLayer {
@@ -275,6 +309,8 @@ pub struct PushReceiver {
     /// Present if the client asked for it, and both the server and the node accept pieces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inventory: Option<PushInventory>,
+    /// Whether the cluster has reached `Gate::SmallerPushes`.
+    pub accepts_deltas: bool,
 }
 
 /// What a server asks of a node. The node reveals only what this namespace may use.
@@ -320,6 +356,14 @@ pub enum ImageContentOperation {
     /// Gets the `PrefetchedImage` in the body. Each part of the answer is one byte with the
     /// percentage that has arrived.
     Prefetch,
+    /// The answer is the list of the `VerifiedLayer`s of a pushed image, which is empty if the node does not have it.
+    Layers { manifest: String },
+    /// The answer is the block list of a verified layer, against which a client computes a delta.
+    Blocks { digest: String },
+    /// The body is a `LayerRebuild`. The answer is the `VerifiedLayer`.
+    Rebuild,
+    /// The body is a list of pull Secrets. Each line of the answer is a `BasePullReport`.
+    PullBase { hint: BaseImageHint },
 }
 
 #[cfg(test)]

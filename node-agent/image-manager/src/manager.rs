@@ -1,5 +1,6 @@
 //! The images of pods: from registries, pushed to the cluster, and as volumes.
 
+mod base_layers;
 pub(crate) mod image_volumes;
 mod pinned;
 mod prefetch;

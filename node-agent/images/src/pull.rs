@@ -13,7 +13,7 @@ use std::{
 };
 
 use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
-use copepod_interfaces::PullProgressCallback;
+use copepod_interfaces::{PullProgressCallback, PulledLayerConsumer};
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared, WeakShared},
@@ -166,6 +166,19 @@ impl Puller {
             _ => self.shared.fetch(&reference, credentials, &FetchGoal::Configuration).await?,
         };
         crate::metadata::of(image).map_err(failure::of_store)
+    }
+
+    /// Pulls only the layers that `consumer` selects, within the share of a namespace. The image gets no name.
+    pub async fn pull_layers(
+        &self,
+        namespace: &str,
+        reference: &str,
+        credentials: &[RegistryAuthConfig],
+        consumer: Arc<dyn PulledLayerConsumer>,
+    ) -> Result<(), PullError> {
+        let reference: Reference = reference.parse().map_err(failure::of_store)?;
+        let goal = FetchGoal::SelectedLayers { slots: self.slots.for_pull(namespace), consumer };
+        self.shared.fetch(&reference, credentials, &goal).await.map(drop)
     }
 
     /// Asks the registry for the digest of a tag.

@@ -1,6 +1,7 @@
 //! Fixtures: stores, images that are written as a line of text, and what a container sees of them.
 
 mod collect;
+mod deltas;
 mod failures;
 mod import;
 mod mount;

@@ -2,9 +2,12 @@
 
 mod gc_request;
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use copepod_api::{compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag};
+use copepod_api::{
+    compose::lifecycle::ImageMetadata, pod::obstacles::PullFailureKind, pulled_images::StoredTag,
+    pushed_images::VerifiedLayer,
+};
 
 pub use self::gc_request::{ImageGcRequest, NeededImages};
 use crate::{error::BackendError, runtime::PodUserNamespace};
@@ -56,6 +59,17 @@ pub trait ImageBackend: Send + Sync + 'static {
     async fn resolve(&self, _reference: &str, _credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
         Err(PullError::new(PullFailureKind::Other, "this node cannot resolve tags"))
     }
+    /// Downloads, verifies and unpacks the layers of an image that `consumer` selects, with the same rights as `ensure`.
+    /// The image gets no name on this node. Dropping the future cancels the pull.
+    async fn pull_layers(
+        &self,
+        _namespace: &str,
+        _reference: &str,
+        _credentials: &[RegistryAuthConfig],
+        _consumer: Arc<dyn PulledLayerConsumer>,
+    ) -> Result<(), PullError> {
+        Err(PullError::new(PullFailureKind::Other, "this node cannot pull single layers"))
+    }
     /// Returns what is stored under a tag, if these credentials may use it. No registry is asked.
     async fn find(
         &self,
@@ -96,6 +110,14 @@ pub trait ImageBackend: Send + Sync + 'static {
     async fn list(&self) -> Result<Option<Vec<ImageSummary>>, BackendError> {
         Ok(None)
     }
+}
+
+/// The caller of [`ImageBackend::pull_layers`]. It is called again for each further endpoint that the pull tries.
+pub trait PulledLayerConsumer: Send + Sync {
+    /// Returns which of the image's layers are needed. Their uncompressed digests are not verified yet.
+    fn select(&self, layers: Vec<VerifiedLayer>) -> Vec<VerifiedLayer>;
+    /// Reports that the store has a layer, and that both of its digests are right.
+    fn accept(&self, layer: VerifiedLayer);
 }
 
 /// Called with the progress of a pull, which the agent reports as events.

@@ -4,7 +4,7 @@
 use copepod_api::{
     Status,
     decode::BODY_BYTES_MAX,
-    pushed_images::{CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PiecedBlob, PushedBlob},
+    pushed_images::{BaseImageHint, CHUNK_BYTES, ImageContentOperation, ImageContentRequest, PiecedBlob, PushedBlob},
 };
 use copepod_image_manager::ImageManager;
 use copepod_images::{Digest, ImageError, PullError, PullProgress, PushedBlobs, SizedBlob};
@@ -66,6 +66,15 @@ pub async fn answer(
             }
             Vec::new()
         }
+        ImageContentOperation::PullBase { hint } => {
+            let secrets = pull_secrets(&body)?;
+            tokio::select! {
+                pulled = pull_base(images, &request, hint, &secrets, up) => pulled.map_err(|error| refusal(node, &error))?,
+                // The client no longer waits for the layers.
+                _ = down.message() => return Ok(()),
+            }
+            Vec::new()
+        }
         _ => {
             let answer = images.pushed().with_blobs(move |blobs| carry_out(blobs, request, &manifests, &body)).await;
             answer.map_err(|error| refusal(node, &error))?
@@ -92,6 +101,30 @@ async fn prefetch(images: &ImageManager, namespace: &str, body: &[u8], up: &Tunn
 
     let fetched = Box::pin(images.prefetch(namespace, &image, &report)).await;
     fetched.map_err(|error| Status::new(422, error.kind.reason(), error.message))
+}
+
+async fn pull_base(
+    images: &ImageManager,
+    request: &ImageContentRequest,
+    hint: &BaseImageHint,
+    secrets: &[Secret],
+    up: &TunnelSender,
+) -> Result<(), ImageError> {
+    if let Some(uid) = request.namespace_uid.clone() {
+        let namespace = request.namespace.clone();
+        let manifests = images.pushed().manifests_in(&namespace);
+        images.pushed().with_blobs(move |blobs| blobs.admit(&namespace, &uid, &manifests)).await?;
+    }
+
+    let (sender, mut reports) = tokio::sync::mpsc::channel(1);
+    let forward = async {
+        while let Some(report) = reports.recv().await {
+            for part in format!("{}\n", json!(report)).as_bytes().chunks(PART_BYTES) {
+                frames::send(up, part.to_vec()).await;
+            }
+        }
+    };
+    tokio::join!(Box::pin(images.pull_base(&request.namespace, hint, secrets, sender)), forward).0
 }
 
 fn refusal(node: &str, error: &ImageError) -> Status {
@@ -143,6 +176,9 @@ fn carry_out(
         ImageContentOperation::Write { blob, offset } => json!(blobs.write(namespace, &sized(&blob)?, offset, body)?),
         ImageContentOperation::Inventory => json!(blobs.inventory(namespace)?),
         ImageContentOperation::Piece => json!({"digest": blobs.write_piece(namespace, body)?}),
+        ImageContentOperation::Layers { manifest } => json!(blobs.layers_of(namespace, &manifest.parse()?)),
+        ImageContentOperation::Blocks { digest } => return blobs.block_list(namespace, &digest.parse()?),
+        ImageContentOperation::Rebuild => json!(blobs.rebuild(namespace, &parse(body, "the delta")?)?),
         ImageContentOperation::Seal { manifest } => {
             if !body.is_empty() {
                 blobs.join(namespace, &parse::<Vec<PiecedBlob>>(body, "the list of pieces")?)?;
@@ -163,6 +199,7 @@ fn carry_out(
         ImageContentOperation::Resolve { .. }
         | ImageContentOperation::Find { .. }
         | ImageContentOperation::Offer { .. }
+        | ImageContentOperation::PullBase { .. }
         | ImageContentOperation::Prefetch => {
             return Err(ImageError::Malformed("the request is not about pushed blobs".into()));
         }

@@ -1,6 +1,6 @@
 //! Decompresses layers and archives, and compresses the pieces in which a push sends them.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read, Write};
 
 /// Plain tar, gzip or zstd, detected by the first bytes: media types are often wrong about it.
 pub fn decompress<'a, R: Read + 'a>(mut reader: R) -> io::Result<Box<dyn Read + 'a>> {
@@ -21,6 +21,13 @@ pub fn decompress<'a, R: Read + 'a>(mut reader: R) -> io::Result<Box<dyn Read + 
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Box::new(zstd::Decoder::new(whole)?),
         _ => Box::new(whole),
     })
+}
+
+/// Compresses a layer at the fastest regular level, because a deploy waits for it.
+pub fn compress_layer(mut archive: impl BufRead, blob: impl Write) -> io::Result<()> {
+    let mut encoder = zstd::Encoder::new(blob, 1)?;
+    io::copy(&mut archive, &mut encoder)?;
+    encoder.finish().map(drop)
 }
 
 /// Compresses about as well as gzip, several times as fast. Data that is already compressed costs almost no time.

@@ -4,6 +4,7 @@
 
 pub mod blob_store;
 mod compression;
+pub mod delta;
 pub mod digest;
 mod error;
 pub mod image;
@@ -12,7 +13,7 @@ pub mod manifest;
 pub mod reference;
 
 pub use blob_store::BlobStore;
-pub use compression::{compress_piece, decompress, decompress_piece};
+pub use compression::{compress_layer, compress_piece, decompress, decompress_piece};
 pub use digest::Digest;
 pub use error::ImageError;
 pub use image::{ImageRunConfig, Layer, StoredImage};

@@ -10,6 +10,7 @@ mod cluster;
 mod compose;
 mod controllers;
 mod input;
+mod layer_delta;
 mod libfuzzer;
 mod mutation;
 mod network;
@@ -44,6 +45,7 @@ const TARGETS: &[FuzzTarget] = &[
     readers::PATCHES,
     readers::PROTOBUF,
     readers::CERTIFICATES,
+    layer_delta::TARGET,
     network::http1::TARGET,
     network::proxy_header::TARGET,
     network::dns::TARGET,

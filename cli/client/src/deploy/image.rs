@@ -1,8 +1,10 @@
 //! Builds images with the engines of this machine, pushes them to a cluster, and stores logins for registries.
 
+mod bases;
 mod build_flags;
 mod build_order;
 pub mod builders;
+mod deltas;
 mod dockerfile;
 pub mod engine;
 pub mod login;
@@ -16,9 +18,13 @@ pub mod upload;
 
 use std::io;
 
+use futures::future::{LocalBoxFuture, Shared};
 use ring::rand::SystemRandom;
 
 use crate::error::{CliResult, ErrorContext};
+
+/// Work that advances whenever one of its clones is polled, and is cancelled when the last one is dropped.
+type SharedWork<'a, T> = Shared<LocalBoxFuture<'a, T>>;
 
 /// Runs blocking work on a thread that nobody joins, so that an interruption ends the command even if the work does not end.
 async fn detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> CliResult<T> {

@@ -6,6 +6,10 @@
 //! | `POST ?inventory` | does the same, and lists the layers and pieces that the namespace has on that node |
 //! | `PUT ?piece` | a piece of a blob, in any order |
 //! | `PUT ?digest&size&offset` | the next chunk of a blob |
+//! | `POST ?previous` | lists the layers of the image that this push probably replaces |
+//! | `POST ?blocks` | the block list of a layer |
+//! | `POST ?rebuild` | has the node rebuild a layer from a delta |
+//! | `POST ?base` | has the node pull base layers, and streams its progress |
 //! | `POST ?image&manifest` | has the node join pieces and verify the image, and then writes the object of the tag or the pin |
 //! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
 //! | `GET ?offer` | for a pulled image: a node that has it |
@@ -17,23 +21,28 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{extract::Request, response::Response};
+use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use copepod_access::{AccessRequest, RequestAttributes, node_authorizer};
 use copepod_api::{
-    Key, Object, Patch, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User, WriteOptions,
+    Gate, Key, Object, Patch, RequestAction, RequestTarget, Resource, Status, StatusResult, Timestamp, User,
+    WriteOptions,
     pushed_images::{
-        self, CONTENT, COPIES, ImageContentOperation, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES, PushReceiver,
-        PushedBlob, PushedImage, PushedImageSpec,
+        self, BaseImageHint, CONTENT, COPIES, ImageContentOperation, ImageKeeper, KEEPERS_MAX, PUSHED_IMAGES,
+        PushReceiver, PushedBlob, PushedImage, PushedImageSpec,
     },
-    resource::{NAMESPACES, NODES},
+    resource::{DEPLOYMENTS, NAMESPACES, NODES, PODS},
 };
 use copepod_store::View;
+use futures::{StreamExt, stream};
 use http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::image_chunks::{PushedImageReader, ask};
+use super::{
+    image_chunks::{ImageResponse, PushedImageReader, ask},
+    pull_secrets::PullSecretLookup,
+};
 use crate::{
     auth::authorization,
     frontend::ApiFrontend,
@@ -92,6 +101,12 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
         Method::PATCH => call.confirm().await?,
         Method::PUT => call.write(body.bytes.clone()).await?,
         _ if call.query.text("manifest").is_some() => call.commit(body.bytes.clone()).await?,
+        _ if call.query.flag("previous") => call.previous_layers().await?,
+        _ if call.query.flag("rebuild") => call.rebuild(body.bytes.clone()).await?,
+        _ if call.query.flag("base") => return call.pull_base(&body.bytes).await,
+        _ if call.query.text("blocks").is_some() => {
+            return call.stream(ImageContentOperation::Blocks { digest: call.text("blocks")? }, Bytes::new()).await;
+        }
         _ => call.begin(body.bytes.clone()).await?,
     };
     Ok(response::value(200, &answer, Encoding::Json))
@@ -146,7 +161,71 @@ impl Call<'_> {
         }
 
         let architecture = node.meta.labels.get("kubernetes.io/arch").map(|name| name.to_string());
-        Ok(json!(PushReceiver { node: node.key.name().to_owned(), architecture, offsets, inventory }))
+        let accepts_deltas = self.view.level() >= Gate::SmallerPushes.level();
+        Ok(json!(PushReceiver { node: node.key.name().to_owned(), architecture, offsets, inventory, accepts_deltas }))
+    }
+
+    /// Lists the layers of the newest image of the repository that the query names.
+    async fn previous_layers(&self) -> StatusResult<Value> {
+        let node = self.receiver()?;
+        let name = pushed_images::complete_name(&self.text("previous")?).unwrap_or_default();
+        let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
+
+        let images = self.view.objects(&PUSHED_IMAGES, Some(self.key.namespace()));
+        let related = images
+            .map(|stored| (stored.revision, PushedImage::of(stored)))
+            .filter(|(_, image)| !image.is_pulled() && repository(&image.spec.image) == repository(&name));
+        let Some((_, newest)) = related.max_by_key(|(revision, _)| *revision) else { return Ok(json!([])) };
+
+        self.ask_for_value(node, ImageContentOperation::Layers { manifest: newest.spec.manifest }, Bytes::new()).await
+    }
+
+    async fn rebuild(&self, delta: Bytes) -> StatusResult<Value> {
+        self.ask_for_value(self.receiver()?, ImageContentOperation::Rebuild, delta).await
+    }
+
+    /// The node connects to the registry in the hint with the namespace's logins. So the user must be allowed to have
+    /// a pod do the same.
+    async fn pull_base(&self, hint: &[u8]) -> StatusResult<Response> {
+        let namespace = self.key.namespace();
+        let may_create = |resource: &Resource| {
+            let wish = RequestAttributes {
+                verb: "create",
+                group: &resource.group,
+                resource: &resource.plural,
+                namespace,
+                ..RequestAttributes::default()
+            };
+            self.front.access.at(&self.view).check(self.user, &AccessRequest::Object(wish))
+        };
+        may_create(&DEPLOYMENTS).or_else(|_| may_create(&PODS))?;
+
+        let hint: BaseImageHint =
+            serde_json::from_slice(hint).map_err(|error| Status::bad_request(format!("invalid hint: {error}")))?;
+        let lookup = PullSecretLookup { view: &self.view, namespace, applied: &[], is_of_compose: true };
+        let secrets = json!(lookup.of_pods(&[&json!({})])).to_string();
+        self.stream(ImageContentOperation::PullBase { hint }, secrets.into()).await
+    }
+
+    /// Passes on the receiver's answer as it arrives. A client that disconnects cancels the operation.
+    async fn stream(&self, operation: ImageContentOperation, body: Bytes) -> StatusResult<Response> {
+        let node = self.receiver()?.key.name();
+        let begun = async {
+            let tunnels = &*self.front.tunnels;
+            let mut answer =
+                ImageResponse::request(tunnels, &self.view, self.key.namespace(), node, operation, body).await?;
+            Ok::<_, Status>((answer.next_part().await?, answer))
+        };
+        let silent = |_| Status::timeout(format!("node {node} is not responding"));
+        let (Some(first), answer) = tokio::time::timeout(WRITE_MAX, begun).await.map_err(silent)?? else {
+            return Ok(response::typed(200, "application/octet-stream", Bytes::new()));
+        };
+
+        let rest = stream::try_unfold(answer, |mut answer| async move {
+            let part = answer.next_part().await.map_err(|status| std::io::Error::other(status.message().to_owned()))?;
+            Ok::<_, std::io::Error>(part.map(|part| (part, answer)))
+        });
+        Ok(response::typed(200, "application/octet-stream", Body::from_stream(stream::iter([Ok(first)]).chain(rest))))
     }
 
     async fn write(&self, chunk: Bytes) -> StatusResult<Value> {

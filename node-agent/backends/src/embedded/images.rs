@@ -17,7 +17,7 @@ use copepod_images::{
 };
 use copepod_interfaces::{
     AgentError, BackendError, ContainerImageConfig, ContainerPullPolicy, ImageBackend, ImageGcRequest, ImageGcResult,
-    ImageSummary, PodUserNamespace, PullError, PullProgressCallback, RegistryAuthConfig,
+    ImageSummary, PodUserNamespace, PullError, PullProgressCallback, PulledLayerConsumer, RegistryAuthConfig,
 };
 
 use crate::node_credentials::NodeRegistryLogins;
@@ -97,6 +97,16 @@ impl ImageBackend for EmbeddedImageBackend {
 
     async fn resolve(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<String, PullError> {
         self.puller.resolve(reference, credentials).await
+    }
+
+    async fn pull_layers(
+        &self,
+        namespace: &str,
+        reference: &str,
+        credentials: &[RegistryAuthConfig],
+        consumer: Arc<dyn PulledLayerConsumer>,
+    ) -> Result<(), PullError> {
+        self.puller.pull_layers(namespace, reference, credentials, consumer).await
     }
 
     async fn find(&self, reference: &str, credentials: &[RegistryAuthConfig]) -> Result<Option<StoredTag>, PullError> {

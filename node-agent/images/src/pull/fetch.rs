@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use copepod_api::{pod::obstacles::PullFailureKind, pulled_images::StoredTag};
 use copepod_base::{lock, task};
+use copepod_interfaces::PulledLayerConsumer;
 use copepod_oci::manifest::{DOCUMENT_BYTES_MAX, INDEX_DEPTH_MAX, ImageManifest, ManifestOrIndex};
 use futures::future::try_join_all;
 use tokio::sync::watch;
@@ -28,6 +29,7 @@ use crate::{
     store::{
         PullLock,
         layers::{unpack_once, unpack_or_check},
+        pushed::loose_layers::{described, parsed},
     },
 };
 
@@ -40,6 +42,8 @@ pub(crate) enum FetchGoal {
         /// Gets the image as soon as that is known, if some of its layers are missing here.
         missing: watch::Sender<Option<StoredImage>>,
     },
+    /// Some of its layers. The image gets no name in the store.
+    SelectedLayers { slots: PullSlots, consumer: Arc<dyn PulledLayerConsumer> },
 }
 
 pub(crate) struct Fetcher {
@@ -322,11 +326,14 @@ impl Fetcher {
                     let source = (&registry, &reusable);
                     let image =
                         StoredImage { index, ..self.configuration(source, reference, &manifest, &found).await? };
+                    let claims = Arc::new(claims);
+                    if let FetchGoal::SelectedLayers { slots, consumer } = goal {
+                        self.selected_layers(source, &image, slots, &claims, &**consumer).await?;
+                    }
                     let FetchGoal::Layers { slots, missing } = goal else { return Ok(image) };
                     if !image.layers.iter().all(|layer| self.store.has_blob(&layer.blob)) {
                         missing.send_replace(Some(image.clone()));
                     }
-                    let claims = Arc::new(claims);
                     try_join_all(image.layers.iter().map(|layer| self.layer(source, layer, slots, &claims))).await?;
                     let login = registry.used_login().filter(|_| !login.is_of_node).cloned();
                     let (store, rights) = (self.store.clone(), self.rights.clone());
@@ -402,6 +409,36 @@ impl Fetcher {
             unpack(&store, &layer)
         });
         Ok(unpacked.await?)
+    }
+
+    async fn selected_layers(
+        &self,
+        source: BlobSource<'_>,
+        image: &StoredImage,
+        slots: &PullSlots,
+        claims: &Arc<Vec<PullLock>>,
+        consumer: &dyn PulledLayerConsumer,
+    ) -> Result<(), FetchError> {
+        let selected = consumer.select(image.layers.iter().map(described).collect());
+        let pulls = selected.into_iter().map(|selected| async move {
+            let layer = parsed(&selected)?;
+            let slot = slots.acquire().await;
+            fetch_blob(&self.store, source, &layer.blob, layer.size).await?;
+
+            // The waiting downloads go first, because a client takes a pause for a stalled registry.
+            drop(slot);
+            let held = (slots.acquire().await, claims.clone());
+            let store = self.store.clone();
+            let verified = blocking(move || {
+                let _held = held;
+                unpack_or_check(&store, &layer)
+            });
+
+            verified.await?;
+            consumer.accept(selected);
+            Ok::<(), FetchError>(())
+        });
+        try_join_all(pulls).await.map(drop)
     }
 }
 

@@ -6,13 +6,17 @@
 //!                           <hex>.sealed          the manifest <hex> and all that it names belong to the namespace; the
 //!                                                 file is empty, or has the name of the image's repository
 //!                           <hex>.offer           the manifest or index <hex> was pulled, not pushed (`offers`)
+//!                           <hex>.layer           the blob is a verified layer, with or without an image (`loose_layers`)
+//!                           <hex>.blocks          the block list of a layer (`deltas`)
 //!                           piece.<hex>           a part of a blob that is arriving (`pieces`)
 //! pushed/<node>/<namespace>.uid                   the uid of the namespace that last pushed
 //! ```
-//! A namespace has a blob only if it has sent its bytes, to this node or another: to know a digest is not enough. These
-//! files have no name in `references`, so no pod finds them by itself, and garbage collection leaves them alone. To be
-//! mounted they are linked into `blobs`.
+//! A namespace has a blob only if it has sent its bytes, to this node or another, or if a registry has served them for
+//! its logins: to know a digest is not enough. These files have no name in `references`, so no pod finds them by itself,
+//! and garbage collection leaves them alone. To be mounted they are linked into `blobs`.
 
+mod deltas;
+pub(crate) mod loose_layers;
 pub(crate) mod offers;
 mod pieces;
 
@@ -316,7 +320,7 @@ impl PushedBlobs {
     }
 
     /// Takes a blob from the store instead of having it sent, if it is there. Only for the blobs of an image that another
-    /// node has sealed for this namespace.
+    /// node has sealed for this namespace, and for those that were pulled or rebuilt for it.
     pub fn adopt(&self, namespace: &str, (digest, size): &SizedBlob) -> Result<(), ImageError> {
         let (own, shared) = (self.path(namespace, digest)?, self.store.blob_path(digest));
         let _shared = self.store.lock_shared()?;
@@ -415,7 +419,8 @@ impl PushedBlobs {
         self.check_space(BlobPurpose::Keep, to_unpack)
     }
 
-    /// Returns the layers of the complete images that were pushed to the namespace. A pull does not verify every blob.
+    /// Returns the namespace's loose layers, and those of the complete images that were pushed to it. The pull of a
+    /// complete image does not verify every blob.
     fn verified_layers(&self, namespace: &str) -> Result<BTreeSet<Layer>, ImageError> {
         let files = children(&self.directory(namespace)?);
         let offered = files.iter().filter_map(|path| marked_digest(path, offers::OFFER));
@@ -423,7 +428,9 @@ impl PushedBlobs {
 
         let sealed = files.iter().filter_map(|path| marked_digest(path, SEALED));
         let pushed = sealed.filter(|manifest| !pulled.contains(manifest));
-        Ok(pushed.filter_map(|manifest| self.image(namespace, &manifest).ok()).flat_map(|image| image.layers).collect())
+        let of_images =
+            pushed.filter_map(|manifest| self.image(namespace, &manifest).ok()).flat_map(|image| image.layers);
+        Ok(of_images.chain(files.iter().filter_map(|path| loose_layers::marked_by(path))).collect())
     }
 
     /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.

@@ -201,7 +201,8 @@ fn send_pieces(blobs: &PushedBlobs, namespace: &str, content: &[u8]) -> PiecedBl
     let send = |piece| blobs.write_piece(namespace, &compress_piece(piece).unwrap()).unwrap().to_string();
     let mut pieces: Vec<String> = content.chunks(3).rev().map(send).collect();
     pieces.reverse();
-    PiecedBlob { blob: PushedBlob { digest: Digest::of(content).to_string(), size: content.len() as u64 }, pieces }
+    let blob = PushedBlob { digest: Digest::of(content).to_string(), size: content.len() as u64 };
+    PiecedBlob { blob, pieces, inline: None }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! An image registry that is down for a while.
 
+mod base_layers;
 mod logins;
 mod pins;
 mod updates;

@@ -6,7 +6,7 @@
 use copepod_api::pushed_images::complete_name;
 use copepod_compose::{BuildRecipe, ComposeBuild};
 
-use super::dockerfile::{self, BaseImage};
+use super::dockerfile::{self, BaseImage, FinalBase};
 
 /// One run of the builder.
 pub struct PlannedBuild<'a> {
@@ -18,6 +18,8 @@ pub struct PlannedBuild<'a> {
     pub built_bases: Vec<BaseImage>,
     /// The other images that it is known to read.
     pub outside_bases: Vec<BaseImage>,
+    /// The outside image at the bottom of the result, directly or through earlier builds.
+    pub final_base: Option<FinalBase>,
 }
 
 /// `read` returns the text of a Dockerfile, if this machine has it.
@@ -36,6 +38,7 @@ pub fn plan<'a>(
                 architecture: architecture(&build.recipe, node_architecture),
                 built_bases: Vec::new(),
                 outside_bases: Vec::new(),
+                final_base: None,
             }),
         }
     }
@@ -44,7 +47,9 @@ pub fn plan<'a>(
         let build = &left[index];
         let mut built_bases = Vec::new();
         let mut outside_bases = Vec::new();
-        for base in build.bases(read(build.recipe)) {
+        let text = read(build.recipe).unwrap_or_default();
+        let final_base = build.written_final_base(&text);
+        for base in build.bases(&text) {
             // A build that reads its own name means the previous version.
             match left.iter().find(|other| other.makes(&base.name) && !build.makes(&base.name)) {
                 Some(other) if other.architecture != build.architecture && !base.has_own_platform => {
@@ -62,9 +67,10 @@ pub fn plan<'a>(
         }
         left[index].built_bases = built_bases;
         left[index].outside_bases = outside_bases;
+        left[index].final_base = final_base;
     }
 
-    let mut ordered = Vec::new();
+    let mut ordered: Vec<PlannedBuild<'a>> = Vec::new();
     while !left.is_empty() {
         let is_left = |image: &str| left.iter().any(|other| other.makes(image));
         let has_bases = |build: &PlannedBuild| build.built_bases.iter().all(|base| !is_left(&base.name));
@@ -80,7 +86,15 @@ pub fn plan<'a>(
                 names.join(", ")
             ));
         };
-        ordered.push(left.remove(next));
+        let mut build = left.remove(next);
+        if let Some(own) = &build.final_base
+            && let Some(earlier) = ordered.iter().find(|earlier| earlier.makes(&own.name))
+        {
+            let inherit =
+                |base: FinalBase| FinalBase { n_added_layers: base.n_added_layers + own.n_added_layers, ..base };
+            build.final_base = earlier.final_base.clone().map(inherit);
+        }
+        ordered.push(build);
     }
     Ok(ordered)
 }
@@ -102,10 +116,18 @@ impl PlannedBuild<'_> {
         !image.contains('@') && self.tags().any(|tag| is_same_name(tag, image) || is_same_name(tag, short))
     }
 
-    fn bases(&self, text: Option<String>) -> Vec<BaseImage> {
+    fn written_final_base(&self, text: &str) -> Option<FinalBase> {
         let BuildRecipe { target, variables, contexts, .. } = self.recipe;
-        let text = text.unwrap_or_default();
-        let written = dockerfile::base_images(&text, target.as_deref(), variables, self.architecture);
+        let mut base = dockerfile::final_base(text, target.as_deref(), variables, self.architecture)?;
+        if let Some((_, source)) = contexts.iter().find(|(name, _)| is_same_name(name, &base.name)) {
+            base.name = source.strip_prefix(BuildRecipe::IMAGE_SCHEME)?.to_owned();
+        }
+        (base.name != "scratch").then_some(base)
+    }
+
+    fn bases(&self, text: &str) -> Vec<BaseImage> {
+        let BuildRecipe { target, variables, contexts, .. } = self.recipe;
+        let written = dockerfile::base_images(text, target.as_deref(), variables, self.architecture);
 
         // A context replaces the image or stage with its name.
         let mut bases = written.clone();
@@ -168,6 +190,22 @@ mod tests {
             ([replaced, lib()], "web; lib"),
         ] {
             assert_eq!(order(&builds).as_deref(), Ok(expected), "{:?}", builds[0].recipe.input);
+        }
+    }
+
+    #[test]
+    fn the_final_base_is_found_through_stages_and_earlier_builds() {
+        for (text, expected) in [
+            ("FROM golang AS tools\nRUN make\nFROM debian\nENV A=1\nCOPY --from=tools / /", Some(("debian", 1))),
+            ("FROM node AS node\nWORKDIR /a\nFROM node\nRUN make", Some(("node", 2))),
+            ("FROM lib\nADD a /", Some(("alpine", 2))),
+            ("FROM scratch\nCOPY --from=lib / /", None),
+            ("FROM $UNKNOWN", None),
+        ] {
+            let builds = [build("web", text), build("lib", "FROM alpine\nRUN make")];
+            let planned = plan(&builds, "amd64", |recipe| recipe.input.clone()).unwrap();
+            let base = planned.iter().find(|build| build.makes("web")).unwrap().final_base.as_ref();
+            assert_eq!(base.map(|base| (base.name.as_str(), base.n_added_layers)), expected, "{text}");
         }
     }
 

@@ -19,13 +19,13 @@ use super::{
     build_order::{self, PlannedBuild},
     detached,
     engine::ImageEngine,
-    push::ImagePush,
+    push::{ExportSource, ImagePush},
     staging::{ImageStaging, TemporaryTag},
     unique_name,
 };
 use crate::{
     connection::Client,
-    error::{CliError, CliResult, ErrorContext},
+    error::{CliError, CliResult, ErrorContext, FailureCause},
     os::checkout::Checkout,
 };
 
@@ -59,25 +59,28 @@ pub async fn build_and_push(
     for build in &planned {
         push.staging.set_architecture(build.architecture);
         let invocation = builder.prepare(build, &built, pulls || build.recipe.pulls).await?;
-        built.push((build, builder.build(build, &invocation, &push.staging).await?));
+        if let Some(deployed) = build.alike.iter().find(|build| build.is_deployed) {
+            let base = build.final_base.as_ref().map(|base| (base, builder.engine));
+            push.anticipate(&deployed.image.parse().context(&deployed.image)?, base)?;
+        }
+        built.push((build, push.background().beside(builder.build(build, &invocation, &push.staging)).await?));
     }
 
     let mut manifests = BTreeMap::new();
     for (planned, result) in &built {
         let deployed: Vec<&ComposeBuild> = planned.alike.iter().copied().filter(|build| build.is_deployed).collect();
-        let Some(first) = deployed.first() else { continue };
-
         push.staging.set_architecture(planned.architecture);
-        let image = stage(&mut push, builder.engine, result, &first.image).await?;
-        let store = push.staging.store.clone();
-        let manifest = image.manifest.to_string();
 
-        for build in deployed {
-            let name: Reference = build.image.parse().context(&build.image)?;
-            let pin = pushed_images::pinned(&build.image, &manifest);
-            push.send(&store, &image, &name, &pin.unwrap_or_else(|| name.to_string())).await?;
-            manifests.extend(pushed_images::complete_name(&name.to_string()).map(|name| (name, manifest.clone())));
-        }
+        let source =
+            ExportSource { engine: builder.engine, image: &result.reference, exported: result.exported.as_ref() };
+        let pushed = match push_built(&mut push, source, &deployed).await {
+            // The inventory is as old as the first build. The attempt has brought a new one.
+            Err(error) if error.cause == Some(FailureCause::UploadLost) => {
+                push_built(&mut push, source, &deployed).await
+            }
+            outcome => outcome,
+        };
+        manifests.extend(pushed?);
     }
     Ok(manifests)
 }
@@ -92,20 +95,26 @@ fn read_dockerfile(recipe: &BuildRecipe) -> Option<String> {
     })
 }
 
-/// Brings a built image into the staging directory, unless the build has done so.
-async fn stage(
+/// Pushes one image under the names of these builds, and returns its manifest by each complete name.
+async fn push_built(
     push: &mut ImagePush<'_>,
-    engine: ImageEngine,
-    built: &BuiltImage,
-    name: &str,
-) -> CliResult<StoredImage> {
-    let reference: Reference = name.parse().context(name)?;
-    push.refresh(&reference).await?;
+    source: ExportSource<'_>,
+    builds: &[&ComposeBuild],
+) -> CliResult<BTreeMap<String, String>> {
+    let mut manifests = BTreeMap::new();
+    let Some(first) = builds.first() else { return Ok(manifests) };
 
-    match built.exported.as_ref().filter(|exported| push.staging.unread_layers(exported).is_empty()) {
-        Some(exported) => push.staging.with_layers_of_cluster(exported).context(name),
-        None => push.export(engine, &built.reference, &reference).await?.map_err(CliError::new),
+    let image = push.export(source, &first.image.parse().context(&first.image)?).await?.map_err(CliError::new)?;
+    let store = push.staging.store.clone();
+    let manifest = image.manifest.to_string();
+
+    for build in builds {
+        let name: Reference = build.image.parse().context(&build.image)?;
+        let pin = pushed_images::pinned(&build.image, &manifest);
+        push.send(&store, &image, &name, &pin.unwrap_or_else(|| name.to_string())).await?;
+        manifests.extend(pushed_images::complete_name(&name.to_string()).map(|name| (name, manifest.clone())));
     }
+    Ok(manifests)
 }
 
 struct ImageBuilder {

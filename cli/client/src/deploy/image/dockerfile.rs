@@ -12,8 +12,20 @@ pub struct BaseImage {
     pub has_own_platform: bool,
 }
 
+/// The image whose layers are the lowest ones of a build's result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FinalBase {
+    pub name: String,
+    /// The build adds at most this many layers.
+    pub n_added_layers: usize,
+}
+
 struct Stage {
     name: Option<String>,
+    /// What `FROM` names, if that can be expanded.
+    base: Option<String>,
+    /// How many of its instructions can add a layer.
+    n_layers: usize,
     /// Its base and its other sources, each of which is an image or a stage.
     sources: Vec<BaseImage>,
 }
@@ -50,6 +62,30 @@ pub fn base_images(
     images
 }
 
+/// Follows `FROM` from the target to an image, which may be `scratch`.
+pub fn final_base(
+    text: &str,
+    target: Option<&str>,
+    arguments: &BTreeMap<String, String>,
+    architecture: &str,
+) -> Option<FinalBase> {
+    let stages = stages(text, arguments, architecture);
+    let find = |name: &str, among: &[Stage]| {
+        among.iter().position(|stage| stage.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name)))
+    };
+
+    let mut index = target.map_or(stages.len().checked_sub(1), |name| find(name, &stages))?;
+    let mut n_added_layers = 0;
+    loop {
+        n_added_layers += stages[index].n_layers;
+        let name = stages[index].base.clone()?;
+        match find(&name, &stages[..index]) {
+            Some(earlier) => index = earlier,
+            None => return Some(FinalBase { name, n_added_layers }),
+        }
+    }
+}
+
 fn stages(text: &str, arguments: &BTreeMap<String, String>, architecture: &str) -> Vec<Stage> {
     let instructions = instructions(text);
     let mut variables = BTreeMap::from([("TARGETOS", "linux".to_owned()), ("TARGETARCH", architecture.to_owned())]);
@@ -70,9 +106,11 @@ fn stages(text: &str, arguments: &BTreeMap<String, String>, architecture: &str) 
         } else if command == "FROM" {
             let has_own_platform = flags.iter().any(|flag| flag.starts_with("--platform="));
             let base = words.next().and_then(|name| expand(name, &variables));
-            let sources = Vec::from_iter(base.map(|name| BaseImage { name, has_own_platform }));
-            stages.push(Stage { name: words.nth(1).map(str::to_owned), sources });
+            let sources = Vec::from_iter(base.clone().map(|name| BaseImage { name, has_own_platform }));
+            stages.push(Stage { name: words.nth(1).map(str::to_owned), base, n_layers: 0, sources });
         } else if let Some(stage) = stages.last_mut() {
+            stage.n_layers += usize::from(["RUN", "COPY", "ADD", "WORKDIR"].contains(&command.as_str()));
+
             let mounts = flags.iter().filter_map(|flag| flag.strip_prefix("--mount="));
             let mounted = mounts.flat_map(|mount| mount.split(',')).filter_map(|field| field.strip_prefix("from="));
             let names = flags.iter().filter_map(|flag| flag.strip_prefix("--from=")).chain(mounted);

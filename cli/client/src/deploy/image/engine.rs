@@ -55,6 +55,40 @@ struct InspectedLayers {
     layers: BTreeSet<Digest>,
 }
 
+/// An image in an engine, as `image inspect` of Docker and Podman describes it.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EngineImage {
+    /// Its names in the registries that it was pulled from or pushed to.
+    pub repo_digests: Option<Vec<String>>,
+    pub architecture: String,
+    #[serde(rename = "RootFS")]
+    pub root_fs: EngineLayers,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct EngineLayers {
+    /// The uncompressed digests, from the lowest layer to the uppermost.
+    #[serde(rename = "Layers", alias = "diff_ids", default)]
+    pub diff_ids: Vec<String>,
+}
+
+/// A part of the output of `buildah inspect`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BuildahImage {
+    from_image: String,
+    from_image_digest: String,
+    #[serde(rename = "OCIv1")]
+    configuration: BuildahConfiguration,
+}
+
+#[derive(Deserialize)]
+struct BuildahConfiguration {
+    architecture: String,
+    rootfs: EngineLayers,
+}
+
 impl ImageEngine {
     pub fn program(self) -> &'static str {
         match self {
@@ -151,6 +185,24 @@ impl ImageEngine {
     /// Returns whether this engine is Docker, and has an image of this name.
     pub async fn has_docker_image(self, image: &str) -> bool {
         self.inspect(image).await.is_some()
+    }
+
+    /// Returns `None` unless the engine has this image for this architecture.
+    pub async fn describe(self, image: &str, architecture: &str) -> Option<EngineImage> {
+        let described = if self == ImageEngine::Buildah {
+            let output = self.try_run(&["inspect", "--type=image", "--", image]).await?;
+            let BuildahImage { from_image, from_image_digest, configuration } = serde_json::from_slice(&output).ok()?;
+            let name = from_image.split('@').next().unwrap_or_default();
+            EngineImage {
+                repo_digests: Some(vec![format!("{name}@{from_image_digest}")]),
+                architecture: configuration.architecture,
+                root_fs: configuration.rootfs,
+            }
+        } else {
+            let output = self.try_run(&["image", "inspect", "--", image]).await?;
+            serde_json::from_slice::<Vec<EngineImage>>(&output).ok()?.pop()?
+        };
+        (described.architecture == architecture).then_some(described)
     }
 
     /// Only Docker's images are inspected. The other engines ask for each layer by its uncompressed digest.

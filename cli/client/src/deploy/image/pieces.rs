@@ -7,14 +7,16 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushedBlob};
 use copepod_base::lock;
 use copepod_oci::{Digest, compress_piece};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use k8s_openapi::ByteString;
 
 use super::{detached, progress::PushProgress, upload::ImageUpload};
 use crate::{
@@ -24,6 +26,13 @@ use crate::{
 
 /// Enough to fill a link of 300 Mbit/s with a round trip of 100 ms.
 const PIECES_AT_ONCE: usize = 6;
+
+/// How much travels inside the request that uses it. Beyond that, Base64 costs more than the round trip that it saves.
+pub const INLINE_BYTES_MAX: u64 = 256 << 10;
+
+/// A single request that is this fast means a link of several hundred Mbit/s. That is about the speed at which a delta
+/// is computed and applied, counted in compressed bytes.
+const FAST_BYTES_PER_SECOND: f64 = 20e6;
 
 /// The `PIECE_BYTES` of a file that begin at an offset, or the rest of the file.
 pub struct BlobPiece {
@@ -37,6 +46,9 @@ pub struct PieceSender {
     /// The pieces that the node has, or that are on their way.
     on_node: Mutex<BTreeSet<String>>,
     n_bytes_sent: AtomicU64,
+    /// The highest speed at which the node has received pieces.
+    bytes_per_second: Mutex<Option<f64>>,
+    was_probed: AtomicBool,
 }
 
 impl PieceSender {
@@ -50,21 +62,33 @@ impl PieceSender {
         self.n_bytes_sent.swap(0, Ordering::Relaxed)
     }
 
-    /// Sends those pieces of the blobs that the node is missing, and returns what the node must join.
+    /// Sends those pieces of the blobs that the node is missing, and returns what the node must join. With `inlines`,
+    /// the result contains the small blobs instead.
     pub async fn send_blobs(
         &self,
         upload: &ImageUpload<'_>,
         blobs: &[(PushedBlob, &Path)],
+        inlines: bool,
     ) -> CliResult<Vec<PiecedBlob>> {
         let mut pieced = Vec::new();
         let mut missing = Vec::new();
+        let mut inline_bytes = 0;
 
         for (blob, path) in blobs {
             let file = Arc::new(File::open(path).context(path.display())?);
             let size = blob.size;
-            let cut = detached(move || cut(&file, size)).await?.context(path.display())?;
+            if inlines && inline_bytes + size <= INLINE_BYTES_MAX {
+                inline_bytes += size;
+                let content = read(&file, 0, size as usize).and_then(|content| compress_piece(&content));
+                let content = content.context(path.display())?;
+                self.n_bytes_sent.fetch_add(content.len() as u64, Ordering::Relaxed);
+                pieced.push(PiecedBlob { blob: blob.clone(), pieces: Vec::new(), inline: Some(ByteString(content)) });
+                continue;
+            }
 
-            pieced.push(PiecedBlob { blob: blob.clone(), pieces: cut.iter().map(|(_, it)| it.clone()).collect() });
+            let cut = detached(move || cut(&file, size)).await?.context(path.display())?;
+            let pieces = cut.iter().map(|(_, digest)| digest.clone()).collect();
+            pieced.push(PiecedBlob { blob: blob.clone(), pieces, inline: None });
             for (piece, digest) in cut {
                 if !lock(&self.on_node).contains(&digest) {
                     self.progress.add_waiting((size - piece.offset).min(PIECE_BYTES as u64));
@@ -77,9 +101,52 @@ impl PieceSender {
         Ok(pieced)
     }
 
+    /// Returns whether a large layer arrives sooner than its delta could be computed and applied. On a slow link, the
+    /// probe is abandoned after its first packets.
+    pub async fn is_link_fast(&self, upload: &ImageUpload<'_>) -> bool {
+        let observed = *lock(&self.bytes_per_second);
+        if observed.is_none() && !self.was_probed.swap(true, Ordering::Relaxed) {
+            let probe = probe_piece();
+            let limit = Duration::from_secs_f64(PIECE_BYTES as f64 / FAST_BYTES_PER_SECOND);
+            let _ = tokio::time::timeout(limit, self.send_probe(upload, probe)).await;
+        }
+        lock(&self.bytes_per_second).is_some_and(|speed| speed >= FAST_BYTES_PER_SECOND)
+    }
+
+    /// Returns the highest speed so far, in bytes per second. It is measured now if too little was sent.
+    pub async fn link_speed(&self, upload: &ImageUpload<'_>) -> f64 {
+        let observed = *lock(&self.bytes_per_second);
+        if observed.is_none() {
+            self.send_probe(upload, probe_piece()).await;
+        }
+        *lock(&self.bytes_per_second).get_or_insert(0.0)
+    }
+
+    async fn send_probe(&self, upload: &ImageUpload<'_>, probe: Vec<u8>) {
+        let began = Instant::now();
+        let size = probe.len() as u64;
+        if upload.send_piece(probe.into()).await.is_ok() {
+            self.n_bytes_sent.fetch_add(size, Ordering::Relaxed);
+            self.note_speed(size, began);
+        }
+    }
+
+    fn note_speed(&self, n_bytes: u64, began: Instant) {
+        // The time of less than a piece is mostly that of a round trip.
+        if n_bytes >= PIECE_BYTES as u64 {
+            let mut highest = lock(&self.bytes_per_second);
+            *highest = Some(highest.unwrap_or(0.0).max(n_bytes as f64 / began.elapsed().as_secs_f64()));
+        }
+    }
+
     /// The caller has added the pieces to the progress.
     pub async fn send_pieces(&self, upload: &ImageUpload<'_>, pieces: impl Stream<Item = BlobPiece>) -> CliResult {
-        pieces.map(Ok).try_for_each_concurrent(PIECES_AT_ONCE, |piece| self.send_piece(upload, piece)).await
+        let began = Instant::now();
+        let before = self.n_bytes_sent.load(Ordering::Relaxed);
+        pieces.map(Ok).try_for_each_concurrent(PIECES_AT_ONCE, |piece| self.send_piece(upload, piece)).await?;
+
+        self.note_speed(self.n_bytes_sent.load(Ordering::Relaxed).saturating_sub(before), began);
+        Ok(())
     }
 
     async fn send_piece(&self, upload: &ImageUpload<'_>, piece: BlobPiece) -> CliResult {
@@ -97,6 +164,19 @@ impl PieceSender {
         self.progress.finish(size, is_new);
         Ok(())
     }
+}
+
+/// Returns a piece that does not shrink. It is always the same, so a node stores at most one for a namespace.
+fn probe_piece() -> Vec<u8> {
+    let mut state: u64 = 1;
+    let mut content = Vec::with_capacity(PIECE_BYTES);
+    while content.len() < PIECE_BYTES {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        content.extend_from_slice(&state.to_le_bytes());
+    }
+    compress_piece(&content).unwrap_or_default()
 }
 
 fn read(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {

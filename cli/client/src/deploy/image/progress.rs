@@ -26,6 +26,7 @@ pub enum PushStage {
     #[default]
     Reading,
     Sending,
+    PullingBase,
     Verifying,
     Copying,
 }
@@ -105,6 +106,7 @@ impl PushFigures {
             PushStage::Reading if total == 0 => return "reading the image".to_owned(),
             PushStage::Reading => "at least ",
             PushStage::Sending => "",
+            PushStage::PullingBase => return "the node is pulling the base image".to_owned(),
             PushStage::Verifying => return "the node is verifying the image".to_owned(),
             PushStage::Copying => return "another node is copying the image".to_owned(),
         };

@@ -5,7 +5,12 @@ use std::{io, path::Path};
 use clap::{Args, ValueEnum};
 use copepod_oci::{BlobStore, Reference, StoredImage};
 
-use super::{detached, engine::ImageEngine, push::ImagePush, upload::interrupted};
+use super::{
+    detached,
+    engine::ImageEngine,
+    push::{ExportSource, ImagePush},
+    upload::interrupted,
+};
 use crate::{
     connection::Client,
     deploy::git,
@@ -102,12 +107,12 @@ async fn push_named(push: &mut ImagePush<'_>, wanted: &ImagePushArgs, local_stor
     let is_tagged = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let tagged = if is_tagged { image.clone() } else { format!("{image}:latest") };
 
-    push.skip_known_layers()?;
+    push.anticipate(&name, None)?;
     let mut reasons = Vec::new();
     for source in ImageSource::value_variants().iter().filter(|it| wanted.from.is_none_or(|from| from == **it)) {
         let found = match (source.engine(), &local_store) {
             (Some(engine), _) => {
-                let exported = push.export(engine, &tagged, &name).await?;
+                let exported = push.export(ExportSource { engine, image: &tagged, exported: None }, &name).await?;
                 exported.map(|image| (push.staging.store.clone(), image))
             }
             (None, Some(find)) => find(&reference),

@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use copepod_api::{
     RefusalCause, Status,
-    pushed_images::{self, CONTENT, PiecedBlob, PushReceiver, PushedBlob, PushedImage},
+    pushed_images::{
+        self, BaseImageHint, CONTENT, LayerRebuild, PiecedBlob, PushReceiver, PushedBlob, PushedImage, VerifiedLayer,
+    },
 };
 use copepod_oci::StoredImage;
 use http::Method;
@@ -13,7 +15,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    connection::{Api, Client},
+    connection::{Api, Client, ResponseReader},
     error::{CliError, CliResult, ErrorContext, FailureCause, foreign_messages, refused},
     follow::{OUTAGE_TIMEOUT, Wait, Watched},
 };
@@ -27,7 +29,7 @@ const COPY_BYTES_A_SECOND: u64 = 5_000_000;
 #[serde(default)]
 pub struct CommittedImage {
     /// How many nodes will keep the image.
-    copies: usize,
+    pub copies: usize,
     /// The nodes that are listed as keepers, but are not ready.
     away: Vec<String>,
 }
@@ -40,6 +42,7 @@ pub struct ImageCopies {
 }
 
 /// The requests for one name.
+#[derive(Clone)]
 pub struct ImageUpload<'a> {
     client: &'a Client,
     images: Api<'a>,
@@ -81,6 +84,45 @@ impl<'a> ImageUpload<'a> {
         self.request(Method::PUT, "?piece=true", compressed).await.map(drop)
     }
 
+    /// Returns the layers of the newest image in the repository of `image`.
+    pub async fn previous_layers(&self, image: &str) -> CliResult<Vec<VerifiedLayer>> {
+        let response = self.request(Method::POST, &format!("?previous={}", escaped(image)), Bytes::new()).await?;
+        serde_json::from_value(response).context("the server's response to a push")
+    }
+
+    pub async fn block_list(&self, layer: &VerifiedLayer) -> CliResult<Vec<u8>> {
+        let read = async {
+            let mut body = self.open(&format!("?blocks={}", layer.blob.digest), &Value::Null).await?;
+            let mut list = Vec::new();
+            while let Some(part) = body.chunk().await {
+                list.extend_from_slice(&part);
+            }
+            // The start of a list is as valid as all of it.
+            Ok(list)
+        };
+        self.client.while_running(read).await?
+    }
+
+    pub async fn rebuild(&self, request: &LayerRebuild) -> CliResult<VerifiedLayer> {
+        let response = self.request(Method::POST, "?rebuild=true", json!(request).to_string().into()).await?;
+        serde_json::from_value(response).context("the server's response to a push")
+    }
+
+    /// Has the node pull base layers for as long as the response is kept. Each line is a `BasePullReport`.
+    pub async fn pull_base(&self, hint: &BaseImageHint) -> CliResult<ResponseReader> {
+        self.open("?base=true", &json!(hint)).await
+    }
+
+    /// Makes a cheap request, so that the next one finds an open connection.
+    pub async fn keep_connection(&self) {
+        let _ = self.client.send(Method::GET, "/version", "application/json", Bytes::new()).await;
+    }
+
+    async fn open(&self, query: &str, body: &Value) -> CliResult<ResponseReader> {
+        let path = format!("{}/{CONTENT}{query}", self.images.path(&self.object));
+        self.client.post_stream(&path, body).await?.map_err(|status| refused(&status))
+    }
+
     /// Returns the offset at which the blob continues, unless it is complete.
     pub async fn send_chunk(&self, blob: &PushedBlob, offset: u64, chunk: Bytes) -> CliResult<Option<u64>> {
         let query = format!("?digest={}&size={}&offset={offset}", blob.digest, blob.size);
@@ -96,7 +138,7 @@ impl<'a> ImageUpload<'a> {
         pieced: &[PiecedBlob],
         git_commit: Option<&str>,
     ) -> CliResult<CommittedImage> {
-        let mut query = format!("?image={}&manifest={manifest}", image.replace('[', "%5B").replace(']', "%5D"));
+        let mut query = format!("?image={}&manifest={manifest}", escaped(image));
         query.extend(git_commit.map(|commit| format!("&commit={commit}")));
         let body = if pieced.is_empty() { Bytes::new() } else { json!(pieced).to_string().into() };
         let response = self.request(Method::POST, &query, body).await?;
@@ -173,6 +215,11 @@ pub fn interrupted(why: &str) -> CliError {
         "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
              complete",
     )
+}
+
+/// Escapes the brackets of an IPv6 address, which are the only characters of a name that a query does not allow.
+fn escaped(image: &str) -> String {
+    image.replace('[', "%5B").replace(']', "%5D")
 }
 
 /// Returns whether a request failed only because the link, a server or the node was busy or down.

@@ -10,11 +10,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushInventory, PushedBlob, VerifiedLayer};
+use copepod_api::pushed_images::{PIECE_BYTES, PiecedBlob, PushInventory};
 use copepod_base::{Durability, lock};
 use copepod_oci::decompress_piece;
 
-use super::{BlobPurpose, PushedBlobs, children, hex_of, name, remove_file};
+use super::{BlobPurpose, PushedBlobs, children, hex_of, loose_layers::described, name, remove_file};
 use crate::{Digest, ImageError};
 
 /// The start of the name of every piece. `sweep` therefore keeps or removes all pieces of a namespace together.
@@ -35,12 +35,8 @@ impl PushedBlobs {
         let mut layers = Vec::from_iter(self.verified_layers(namespace)?);
         layers.sort_by_cached_key(|layer| written_at(&dir.join(layer.blob.hex())));
 
-        let mut inventory = PushInventory::default();
-        for layer in layers.into_iter().take(LISTED_LAYERS_MAX) {
-            let blob = PushedBlob { digest: layer.blob.to_string(), size: layer.size };
-            inventory.layers.push(VerifiedLayer { blob, diff_id: layer.diff_id.to_string() });
-        }
-
+        let layers = layers.iter().take(LISTED_LAYERS_MAX).map(described).collect();
+        let mut inventory = PushInventory { layers, pieces: Vec::new() };
         for path in self.pieces(namespace)?.iter().take(LISTED_PIECES_MAX) {
             inventory.pieces.push(name(path).replacen(&format!("{PIECE}."), "sha256:", 1));
         }
@@ -49,8 +45,7 @@ impl PushedBlobs {
 
     /// Stores a compressed piece, and returns the digest of its content.
     pub fn write_piece(&self, namespace: &str, compressed: &[u8]) -> Result<Digest, ImageError> {
-        let piece = decompress_piece(compressed, PIECE_BYTES)
-            .map_err(|error| ImageError::Malformed(format!("failed to decompress a piece: {error}")))?;
+        let piece = decompressed(compressed)?;
 
         if self.pieces(namespace)?.len() as u64 >= self.limits.bytes.div_ceil(PIECE_BYTES as u64) {
             return Err(ImageError::NoRoom(format!(
@@ -79,7 +74,11 @@ impl PushedBlobs {
         }
 
         // Two blobs can have a piece in common, so none is removed earlier.
-        for piece in blobs.iter().flat_map(|blob| &blob.pieces) {
+        blobs.iter().try_for_each(|blob| self.remove_pieces(namespace, blob))
+    }
+
+    pub(super) fn remove_pieces(&self, namespace: &str, pieced: &PiecedBlob) -> Result<(), ImageError> {
+        for piece in &pieced.pieces {
             remove_file(&self.piece_path(namespace, &piece.parse()?)?)?;
         }
         Ok(())
@@ -89,16 +88,26 @@ impl PushedBlobs {
         let blob = (pieced.blob.digest.parse()?, pieced.blob.size);
         let mut start = 0;
 
-        for piece in &pieced.pieces {
+        for content in self.contents(namespace, pieced) {
             // The blob may have begun to arrive in chunks, or in a join that was interrupted.
             let Some(offset) = self.offset(namespace, &blob)? else { return Ok(()) };
-            let content = self.read_piece(namespace, &piece.parse()?)?;
+            let content = content?;
 
             let missing = content.get(offset.saturating_sub(start) as usize..).unwrap_or_default();
             self.write(namespace, &blob, offset, missing)?;
             start += content.len() as u64;
         }
         Ok(())
+    }
+
+    /// Reads the pieces of a blob, one at a time.
+    pub(super) fn contents(
+        &self,
+        namespace: &str,
+        pieced: &PiecedBlob,
+    ) -> impl Iterator<Item = Result<Vec<u8>, ImageError>> {
+        let stored = pieced.pieces.iter().map(move |piece| self.read_piece(namespace, &piece.parse()?));
+        pieced.inline.iter().map(|inline| decompressed(&inline.0)).chain(stored)
     }
 
     fn read_piece(&self, namespace: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
@@ -125,6 +134,11 @@ impl PushedBlobs {
 
 pub(super) fn is_abandoned(path: &Path) -> bool {
     hex_of(path) == PIECE && written_at(path).and_then(|at| at.elapsed().ok()).is_some_and(|age| age > PIECE_AGE_MAX)
+}
+
+fn decompressed(piece: &[u8]) -> Result<Vec<u8>, ImageError> {
+    decompress_piece(piece, PIECE_BYTES)
+        .map_err(|error| ImageError::Malformed(format!("failed to decompress a piece: {error}")))
 }
 
 fn written_at(path: &Path) -> Option<SystemTime> {
