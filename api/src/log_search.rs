@@ -8,11 +8,24 @@
 //! 2030-01-31T02:45:00.000000000Z POD/CONTAINER TEXT
 //! ```
 //! Times are in UTC and have a fixed width, so lines can be merged by comparing their bytes.
+//!
+//! The request log of a route is at `pods/-requests/log?route=ingress/NAME`, so the right to read the logs of all pods
+//! covers it. Its lines are `TIME NODE TEXT`. A client that follows it repeats the request whenever the response ends,
+//! with a parameter `after=NODE=TIME` for the newest line or `!read` mark of each node.
 
 use regex::bytes::{Regex, RegexBuilder};
 
 /// The name in the path of a search. No pod can have it.
 pub const ANY_POD: &str = "-";
+
+/// The name in the path of a request log. A server of 0.5.0 finds no such pod.
+pub const REQUEST_LOG: &str = "-requests";
+
+/// The kinds of routes that have a request log.
+pub const LOGGED_ROUTE_KINDS: [&str; 3] = ["ingress", "httproute", "grpcroute"];
+
+/// Starts a line `NODE TIME`, which says how far the request log of a node has been read.
+pub const READ_PREFIX: &str = "!read ";
 
 /// Starts a line that reports a part of the period whose logs are, or may be, missing.
 pub const GONE_PREFIX: &str = "!gone ";

@@ -110,7 +110,7 @@ pub async fn run_agent(
         task::exit_on_end("token renewal", lower.tokens.keep_renewed(|uid| workers.refresh_volumes(uid))).boxed(),
         task::exit_on_end("journal", assignments.keep_written()).boxed(),
         task::exit_on_end("left-out objects", dispatcher.keep_left_out()).boxed(),
-        task::exit_on_end("disk space", disks.run()).boxed(),
+        task::exit_on_end("disk space", disks.run(view)).boxed(),
         task::exit_on_end("eviction", eviction.run()).boxed(),
         task::exit_on_end("static pods", static_pods.keep()).boxed(),
         task::exit_on_end("image report", report_images(images, conditions)).boxed(),

@@ -6,12 +6,14 @@
 mod unneeded_images;
 
 use std::{
+    collections::BTreeSet,
     io,
     path::Path,
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
+use copepod_assignments::NodeViewReader;
 use copepod_base::{
     disk::{self, DiskLevel, DiskPolicy, DiskReading},
     task,
@@ -23,6 +25,7 @@ use copepod_host::{
 };
 use copepod_image_manager::NodePushedImages;
 use copepod_interfaces::{ImageBackend, ImageGcRequest};
+use copepod_request_logs::RequestLogDirectory;
 use copepod_settings::ImageRetention;
 use copepod_volume_manager::LocalVolumes;
 use tokio::sync::Mutex;
@@ -79,24 +82,29 @@ impl<'a> DiskKeeper<'a> {
     }
 
     /// Runs for as long as the agent does.
-    pub async fn run(&self) {
+    pub async fn run(&self, view: &NodeViewReader) {
         let mut last_expiry = Instant::now();
         let mut unneeded_images = UnneededImages::new(self);
         loop {
             unneeded_images.check().await;
             self.reclaim().await;
             if last_expiry.elapsed() >= LOG_EXPIRY_INTERVAL {
-                self.expire_logs().await;
+                self.expire_logs(namespace_uids(view)).await;
                 last_expiry = Instant::now();
             }
             tokio::time::sleep(READING_INTERVAL).await;
         }
     }
 
-    /// Removes the retained logs that are beyond their limits, however much space is free.
-    async fn expire_logs(&self) {
+    /// Removes the retained logs and the request logs that are beyond their limits, however much space is free.
+    async fn expire_logs(&self, namespaces: Option<BTreeSet<String>>) {
+        let policy = self.node.disk_policy;
         let data_dir = self.node.data_dir.clone();
-        if let Ok(Err(error)) = task::blocking("log removal", move || retained::shrink(&data_dir, u64::MAX)).await {
+        let removal = task::blocking("log removal", move || {
+            retained::shrink(&data_dir, u64::MAX).and(shrink_request_logs(&data_dir, policy, namespaces.as_ref()))
+        });
+
+        if let Ok(Err(error)) = removal.await {
             tracing::warn!(%error, "failed to remove expired logs");
         }
     }
@@ -194,7 +202,7 @@ impl<'a> DiskKeeper<'a> {
         collected.is_ok()
     }
 
-    /// Removes the logs of deleted pods, and on a still fuller disk also the rotated logs of running pods.
+    /// Removes the logs of deleted pods and old requests, and on a still fuller disk also the rotated logs of running pods.
     async fn remove_logs(&self, reading: DiskReading) -> io::Result<()> {
         let policy = self.node.disk_policy;
         let data_dir = self.node.data_dir.clone();
@@ -202,12 +210,13 @@ impl<'a> DiskKeeper<'a> {
 
         let removal = task::blocking("log removal", move || {
             retained::shrink(&data_dir, disk::negligible(reading))?;
+            let of_requests = shrink_request_logs(&data_dir, policy, None);
 
             let is_urgent = policy.level(DiskReading::of(&data_dir)?) >= DiskLevel::Refuse;
             if is_urgent && disk::share_file_system(&data_dir, &log_root) {
                 rotated::remove_all(&data_dir.join("logs"))?;
             }
-            Ok(())
+            of_requests
         });
         removal.await.map_err(io::Error::other)?
     }
@@ -237,6 +246,18 @@ impl<'a> DiskKeeper<'a> {
             T::default()
         })
     }
+}
+
+/// Returns `None` until a server has sent the namespaces.
+fn namespace_uids(view: &NodeViewReader) -> Option<BTreeSet<String>> {
+    let view = view.current();
+    let uids: BTreeSet<String> = view.network().namespaces.values().filter_map(|it| it.metadata.uid.clone()).collect();
+    (view.revision() > 0 && !uids.is_empty()).then_some(uids)
+}
+
+fn shrink_request_logs(data_dir: &Path, policy: DiskPolicy, namespaces: Option<&BTreeSet<String>>) -> io::Result<()> {
+    let Some(directory) = RequestLogDirectory::open(&copepod_request_logs::dir(data_dir))? else { return Ok(()) };
+    copepod_request_logs::enforce_limits(&directory, policy, namespaces)
 }
 
 /// Returns whether a step that last left the disk in some state is worth repeating.

@@ -388,6 +388,9 @@ pub struct Endpoint {
     /// The zones whose clients it is meant for.
     #[prost(string, repeated, tag = "6")]
     pub for_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The name of its pod, if it has one.
+    #[prost(string, tag = "7")]
+    pub pod: ::prost::alloc::string::String,
 }
 /// Where the pods of a node are.
 #[allow(clippy::all)]
@@ -474,6 +477,23 @@ pub struct LogRequest {
     /// Searches all runs of many pods. Only namespace, container, since_time and namespace_created also apply.
     #[prost(message, optional, tag = "13")]
     pub search: ::core::option::Option<LogSearchTerms>,
+    /// Reads the request log of a route. Only follow, tail_lines and since_time also apply.
+    #[prost(message, optional, tag = "14")]
+    pub requests: ::core::option::Option<RequestLogTerms>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestLogTerms {
+    /// Such as ingress/NAMESPACE/NAME.
+    #[prost(string, tag = "1")]
+    pub route: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub namespace_uid: ::prost::alloc::string::String,
+    /// A regular expression.
+    #[prost(string, tag = "3")]
+    pub pattern: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "4")]
+    pub until_time: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// An empty field selects everything.
 #[allow(clippy::all)]

@@ -97,7 +97,11 @@ pub struct RouteAction {
     /// Ranges of clients, like 10.0.0.0/8; empty for all.
     pub allowed_clients: Vec<String>,
     pub is_invalid: bool,
+    /// Whether requests are also written to the node's JSON file.
     pub has_access_log: bool,
+    /// The UID of the route's namespace, unless its request log is off. A later namespace of that name has other logs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_owner: Option<String>,
     /// Why all requests are rejected. Such an action is also invalid and has no backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,

@@ -80,6 +80,9 @@ pub struct Backend {
     /// The pods that take no requests. Empty while any is ready.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unready: Vec<SocketAddr>,
+    /// The names of the pods, for the request log.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pod_names: BTreeMap<IpAddr, String>,
     /// An autoscaler follows its requests: they are reported, and wait while there is no pod.
     pub is_autoscaled: bool,
     pub protocol: BackendProtocol,

@@ -180,8 +180,12 @@ pub enum OperatorCommand {
     /// The flags --until, --grep and --gone search all pods of the workload, including deleted pods and previous
     /// container runs. So does --since with a service or workload name. With a pod, TYPE/NAME or -l, it reads only the
     /// current logs, as in kubectl. With --follow, --previous or --tail, a search may miss earlier pods and runs.
+    ///
+    /// ingress/NAME, httproute/NAME and grpcroute/NAME print the requests to a site, from all nodes. The Ingress of a
+    /// Compose service has the name of the service.
     #[command(after_help = "Examples:
   copepod logs web --follow
+  copepod logs ingress/web --since 1h --grep status=5
   copepod logs web --since 02:45 --until 03:15
   copepod logs -l app=web --since 12h --grep 'status=5'
   copepod logs web-0 --previous --tail 50")]

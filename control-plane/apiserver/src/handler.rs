@@ -525,7 +525,7 @@ async fn answer_resource(
     query: Query,
 ) -> StatusResult<Response> {
     if verb == "get" && &*info.subresource == "log" {
-        if info.name == copepod_api::log_search::ANY_POD {
+        if crate::log_search::is_search(&info) {
             return Box::pin(crate::log_search::answer(front, request, &user, &info, &query)).await;
         }
         return Box::pin(logs::answer(front, request, &user, &info, &query)).await;

@@ -80,7 +80,8 @@ pub use transactions::{
     history::HistorySource,
 };
 pub use tunnels::{
-    ChannelFrame, ExecQuery, LogQuery, LogSearchQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels,
+    ChannelFrame, ExecQuery, LogQuery, LogSearchQuery, LogStream, PortForwardQuery, RequestLogQuery, TunnelChannels,
+    Tunnels,
 };
 pub use volume_commands::VolumeCaller;
 

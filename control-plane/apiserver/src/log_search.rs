@@ -4,6 +4,7 @@
 //! ran serves to report the nodes that are unreachable or deleted.
 
 mod merge;
+mod requests;
 
 use std::{collections::BTreeSet, convert::Infallible};
 
@@ -11,7 +12,9 @@ use axum::{body::Body, extract::Request, response::Response};
 use copepod_access::{AccessRequest, RequestAttributes};
 use copepod_api::{
     LabelSelector, Object, Status, StatusResult, Timestamp, User,
-    log_search::{ANY_POD, CRON_JOB_ANNOTATION, FAILED_PREFIX, GONE_PREFIX, compile_pattern, cron_job_of, notice},
+    log_search::{
+        ANY_POD, CRON_JOB_ANNOTATION, FAILED_PREFIX, GONE_PREFIX, REQUEST_LOG, compile_pattern, cron_job_of, notice,
+    },
     node::restriction::REPORTING_NODE_ANNOTATION,
     resource::{EVENTS, NODES, PODS},
 };
@@ -46,6 +49,11 @@ const NODES_MAX: usize = 1_000;
 /// The parameters of `pods/log` that a search does not support.
 const UNSUPPORTED: [&str; 6] = ["follow", "previous", "tailLines", "limitBytes", "sinceTime", "sinceSeconds"];
 
+/// Returns whether a request for `pods/log` names a search or a request log, instead of a pod.
+pub fn is_search(info: &RequestInfo) -> bool {
+    info.name == ANY_POD || info.name == REQUEST_LOG
+}
+
 pub async fn answer(
     front: &ApiFrontend,
     request: Request,
@@ -64,6 +72,10 @@ pub async fn answer(
     if !front.access.at(&view).decide(user, &AccessRequest::Object(all_pods(info, query))).is_allowed {
         return Err(Status::new(403, "Forbidden", "a search requires access to the logs of all pods of the namespace"));
     }
+    if info.name == REQUEST_LOG {
+        return requests::answer(front, &view, user, &info.namespace, query).await;
+    }
+
     let (since, terms) = parse(query, Timestamp::now())?;
     let permit = front.log_searches.take(user)?;
     check_pattern(terms.pattern.clone()).await?;
@@ -121,12 +133,7 @@ fn parse(query: &Query, now: Timestamp) -> StatusResult<(Option<Timestamp>, LogS
         return Err(Status::bad_request(format!("a search of logs does not support {name}; use since and until")));
     }
 
-    let since = time_of(query, "since", now)?;
-    let until = time_of(query, "until", now)?;
-    if until.is_some() && since >= until {
-        return Err(Status::bad_request("since must be before until"));
-    }
-
+    let [since, until] = period(query, now)?;
     let terms = LogSearchQuery {
         label_selector: query.text("labelSelector").unwrap_or_default().to_owned(),
         pod: query.text("pod").unwrap_or_default().to_owned(),
@@ -147,6 +154,15 @@ async fn check_pattern(pattern: String) -> StatusResult<()> {
     });
 
     checked.await.map_err(Status::internal)?.map_err(|why| Status::bad_request(format!("grep: {why}")))
+}
+
+fn period(query: &Query, now: Timestamp) -> StatusResult<[Option<Timestamp>; 2]> {
+    let since = time_of(query, "since", now)?;
+    let until = time_of(query, "until", now)?;
+    if until.is_some() && since >= until {
+        return Err(Status::bad_request("since must be before until"));
+    }
+    Ok([since, until])
 }
 
 fn time_of(query: &Query, name: &str, now: Timestamp) -> StatusResult<Option<Timestamp>> {

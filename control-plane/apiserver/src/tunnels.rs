@@ -65,6 +65,19 @@ pub struct LogQuery {
     pub namespace_created: Option<i64>,
     /// Search all runs of many pods instead of reading one log.
     pub search: Option<LogSearchQuery>,
+    /// Read the request log of a route instead.
+    pub requests: Option<RequestLogQuery>,
+}
+
+/// A request log, and the lines to select from it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestLogQuery {
+    /// Such as `ingress/NAMESPACE/NAME`.
+    pub route: String,
+    pub namespace_uid: String,
+    pub pattern: String,
+    /// RFC 3339.
+    pub until_time: Option<String>,
 }
 
 /// The pods and lines that a search selects. An empty field selects everything.

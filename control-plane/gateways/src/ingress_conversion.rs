@@ -139,6 +139,10 @@ impl ConvertedIngresses {
             {
                 return Err(format!("{name}: {fault}"));
             }
+            if crate::request_logs::own_choice(ingress) == Some(false) {
+                self.warnings
+                    .insert(format!("{name}: enable-access-log is not converted; annotate the HTTPRoute with it"));
+            }
             let aliases = (!options.aliases.is_empty()).then(|| "server-alias is not converted".to_owned());
             self.warnings.extend(options.notices.iter().cloned().chain(aliases).map(|loss| format!("{name}: {loss}")));
             for (key, value) in

@@ -32,6 +32,7 @@ pub mod objects;
 mod parts;
 mod patterns;
 pub mod references;
+mod request_logs;
 pub mod route_rules;
 pub mod settings;
 pub mod shared_limits;

@@ -27,6 +27,7 @@ use crate::{
     claims::{HostClaims, NamedClaims, WEB, claims_of},
     destinations::{all_service_cidrs, policies_of},
     entry_points::entry_points,
+    http_rules::route_name,
     index,
     ingress_outline::{INGRESS_LISTENER, IngressOutline},
     ingress_rules,
@@ -35,7 +36,7 @@ use crate::{
     merging::merged,
     objects::{BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, LISTENER_SETS, REFERENCE_GRANTS, ROUTES, route_kind},
     parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts},
-    route_rules,
+    request_logs, route_rules,
     settings::GatewaySettings,
     shared_limits,
 };
@@ -74,6 +75,8 @@ struct CompiledRoute {
     age: RouteAge,
     parts: RouteParts,
     claims: NamedClaims,
+    /// Its `RouteAction::route` and `RouteAction::log_owner`, if it has a request log.
+    log: Option<(String, String)>,
 }
 
 #[derive(Debug, Default)]
@@ -182,6 +185,12 @@ impl RouteTable {
             return if is_for_all { Effect::Everything } else { Effect::Routes(readers_of(key)) };
         }
         if *resource == NAMESPACES {
+            // Request logs have the UID of the namespace.
+            let is_other =
+                event.kind == WatchEventKind::Deleted || previous.is_none_or(|it| it.meta.uid != object.meta.uid);
+            if is_other && self.namespaces.contains_key(key.name()) {
+                return Effect::Everything;
+            }
             let labels = |object: &Object| object.meta.labels.clone();
             let is_same = previous.is_some_and(|former| labels(former) == labels(object));
             return if is_same || view.count(&GATEWAYS) == 0 { Effect::Nothing } else { Effect::Everything };
@@ -288,7 +297,8 @@ impl RouteTable {
             (true, Err(reason)) => ingress_rules::left_out(object, reason),
             (false, cost) => route_rules::parts(known, object, cost.map_err(String::as_str)),
         };
-        CompiledRoute { age: parts::age(object), parts, claims: claims_of(known, object) }
+        let log = request_logs::owner(known.view, object).map(|owner| (route_name(object), owner));
+        CompiledRoute { age: parts::age(object), parts, claims: claims_of(known, object), log }
     }
 
     /// Takes the parts of a route for those that it had. `hosts` gets those that have to be merged again.
@@ -382,6 +392,11 @@ impl RouteTable {
             stream.map(|stream| RouteEntry::Stream(StreamRoute { is_taken, ..StreamRoute::clone(stream) }.into()));
         let entry = (!parts.is_empty()).then(|| {
             let mut made = merged(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+            let logs = shares.iter().filter_map(|(key, _)| self.routes.get(*key)?.log.as_ref());
+            let owners: BTreeMap<&String, &String> = logs.map(|(route, owner)| (route, owner)).collect();
+            for action in &mut made.actions {
+                action.log_owner = owners.get(&action.route).map(|owner| (*owner).clone());
+            }
             let estimate: usize = shares.iter().map(|(_, share)| share.cost.all_bytes().max(1024)).sum();
             if estimate > ENTRY_BYTES_MAX / 8 && limits::json_bytes(&made) > ENTRY_BYTES_MAX {
                 let closed = HostPart::closed(

@@ -11,7 +11,9 @@ use copepod_api::{
 use copepod_apiserver::{ChannelFrame, ExecQuery, LogQuery, LogStream, PortForwardQuery, TunnelChannels, Tunnels};
 use copepod_archive::VolumeTransfer;
 use copepod_nodes::NodeHub;
-use copepod_proto::nodes::{ExecRequest, LogRequest, LogSearchTerms, PortForwardRequest, TunnelData, open_tunnel};
+use copepod_proto::nodes::{
+    ExecRequest, LogRequest, LogSearchTerms, PortForwardRequest, RequestLogTerms, TunnelData, open_tunnel,
+};
 use copepod_store::cluster_store::BoxFuture;
 use futures::{SinkExt, StreamExt, TryStreamExt};
 use tokio_util::sync::PollSender;
@@ -72,6 +74,12 @@ impl Tunnels for NodeTunnels {
                     owners: search.owners,
                     pattern: search.pattern,
                     until_time: search.until_time,
+                }),
+                requests: query.requests.map(|requests| RequestLogTerms {
+                    route: requests.route,
+                    namespace_uid: requests.namespace_uid,
+                    pattern: requests.pattern,
+                    until_time: requests.until_time,
                 }),
             };
             let id = format!("{:032x}", rand::random::<u128>());

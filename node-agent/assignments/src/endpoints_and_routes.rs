@@ -223,6 +223,7 @@ impl EndpointsAndRoutes {
             is_terminating: message.leaving,
             is_local: message.node == self.node,
             hostname: Some(message.hostname.as_str()).filter(|name| !name.is_empty()).map(Into::into),
+            pod: message.pod.as_str().into(),
             for_zones: message.for_zones.as_slice().into(),
         };
         let address = message.addresses.first().filter(|address| endpoint_ip::is_valid_endpoint_ip(address))?;
@@ -320,6 +321,7 @@ impl EndpointsAndRoutes {
             leaving: endpoint.is_terminating,
             node: if endpoint.is_local { self.node.clone() } else { String::new() },
             hostname: endpoint.hostname.as_deref().unwrap_or_default().to_owned(),
+            pod: endpoint.pod.to_string(),
             for_zones: endpoint.for_zones.to_vec(),
         });
         nodes::Slice {

@@ -1,4 +1,4 @@
-//! A line of JSON for each request of routes that want one.
+//! A line of JSON for each request of routes that want one, for log collectors. `request_log.rs` is what `copepod logs` shows.
 //!
 //! The files are opened before the gateway gives up its rights, and it cannot make others. So a file that is full is copied into the
 //! one for former lines, and emptied.

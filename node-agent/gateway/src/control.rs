@@ -110,7 +110,7 @@ async fn hear(agent: UnixStream, proxy: &Proxy, orders: &mpsc::Sender<Order>) ->
             agent.write_all(text.as_bytes()).await?;
         } else if let Some(policy) = line.strip_prefix(DISK.as_bytes()) {
             let policy = String::from_utf8_lossy(policy).trim_end().parse().map_err(io::Error::other)?;
-            proxy.spool_space.set_policy(policy);
+            proxy.set_disk_policy(policy);
         } else {
             let (holds, is_held) = oneshot::channel();
             let order = Order { update: serde_json::from_slice(&line)?, holds, answered };

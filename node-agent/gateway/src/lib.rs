@@ -33,6 +33,7 @@ mod privileges;
 mod proxy;
 mod rate_limits;
 mod refusal;
+mod request_log;
 mod requests;
 mod spool;
 mod streams;
@@ -50,23 +51,20 @@ use std::{
 use access_log::LogFiles;
 pub use control::GatewayLink;
 use copepod_daemons::succession;
+use copepod_request_logs::RequestLogDirectory;
 use proxy::Proxy;
 use spool::SpoolSpace;
 use workers::Workers;
 
-/// `copepod gateway SOCKET [LOG [SPOOL]]`: serves what is said at the socket, until it is told to end. Must be called before any thread
-/// starts, since each thread has rights of its own.
+/// `copepod gateway SOCKET [LOG [SPOOL [REQUEST_LOGS]]]`: serves what is said at the socket, until it is told to end. Must be called
+/// before any thread starts, since each thread has rights of its own.
 pub fn main(arguments: &[OsString]) -> i32 {
-    let (socket, log, spool) = match arguments {
-        [socket] => (socket, None, None),
-        [socket, log] => (socket, Some(Path::new(log)), None),
-        [socket, log, spool] => (socket, Some(Path::new(log)), Some(Path::new(spool))),
-        _ => {
-            eprintln!("error: `copepod gateway` is started by agents, with the path of its socket");
-            return 2;
-        }
+    let path = |place: usize| arguments.get(place).map(Path::new);
+    let (Some(socket), None) = (path(0), path(4)) else {
+        eprintln!("error: `copepod gateway` is started by agents, with the path of its socket");
+        return 2;
     };
-    match serve(Path::new(socket), log, spool) {
+    match serve(socket, path(1), path(2), path(3)) {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!(%error, "the gateway cannot start");
@@ -75,7 +73,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
 }
 
-fn serve(socket: &Path, log: Option<&Path>, spool: Option<&Path>) -> std::io::Result<()> {
+fn serve(socket: &Path, log: Option<&Path>, spool: Option<&Path>, request_logs: Option<&Path>) -> std::io::Result<()> {
     let former = UnixStream::connect(succession::former_socket(socket)).ok();
     let control = control::bind(socket)?;
     // Without a log requests are served all the same.
@@ -93,10 +91,23 @@ fn serve(socket: &Path, log: Option<&Path>, spool: Option<&Path>) -> std::io::Re
             None
         }
     });
+    let request_logs = request_logs.and_then(|path| match open_request_logs(path) {
+        Ok(directory) => Some(directory),
+        Err(error) => {
+            tracing::warn!(%error, path = %path.display(), "failed to open the request logs; requests are not logged");
+            None
+        }
+    });
     privileges::drop_all_but_ports()?;
-    let proxy = Proxy::new(log, spool_space.unwrap_or_default())?;
+    let proxy = Proxy::new(log, request_logs, spool_space.unwrap_or_default())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(copepod_base::task::exit_on_panic("gateway", run(control, proxy, former)))
+}
+
+fn open_request_logs(path: &Path) -> std::io::Result<RequestLogDirectory> {
+    let directory = RequestLogDirectory::create(path)?;
+    privileges::hand_over(directory.as_file())?;
+    Ok(directory)
 }
 
 /// Serves until the control socket says that it is over. `former` leads to the gateway that this one replaces.
@@ -109,6 +120,7 @@ async fn run(control: UnixListener, proxy: Proxy, former: Option<UnixStream>) ->
         () = proxy.close_idle_connections() => Ok(()),
     };
     ports.drain().await;
+    let _ = copepod_base::task::blocking("request log flush", move || proxy.flush_request_logs()).await;
     obeyed
 }
 

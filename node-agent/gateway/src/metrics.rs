@@ -89,7 +89,7 @@ pub struct GatewayMetrics {
     /// By route and backend.
     routes: Mutex<BTreeMap<(String, String), Arc<RouteMetrics>>>,
     pub n_connections: AtomicU64,
-    pub n_lost_log_lines: AtomicU64,
+    pub n_lost_log_lines: Arc<AtomicU64>,
 }
 
 impl GatewayMetrics {
@@ -158,7 +158,7 @@ impl GatewayMetrics {
         by_route("streams_total", "counter", "Proxied TCP and TLS connections.", |metrics| &metrics.connections);
         page.single("copepod_gateway_connections", "gauge", "Open client connections.", get(&self.n_connections));
         let n_lost = get(&self.n_lost_log_lines);
-        page.single("copepod_gateway_lost_log_lines_total", "counter", "Access log lines dropped.", n_lost);
+        page.single("copepod_gateway_lost_log_lines_total", "counter", "Request and access log lines dropped.", n_lost);
         page.finish()
     }
 }

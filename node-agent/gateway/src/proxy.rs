@@ -3,6 +3,8 @@
 use std::{fmt, io, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use copepod_base::disk::DiskPolicy;
+use copepod_request_logs::{RequestLogDirectory, RequestLogWriter, SiteLog};
 use copepod_routes::GatewayUpdate;
 use rustls::sign::CertifiedKey;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -14,12 +16,15 @@ use crate::{
     pods,
     rate_limits::RateLimiter,
     spool::SpoolSpace,
-    table::RoutingTable,
+    table::{CompiledAction, RoutingTable},
     tls,
 };
 
 /// So many copies of requests may be under way. More are not made: they are for trying things out, and clients come first.
 const MIRRORS_MAX: usize = 1024;
+
+/// How long a gateway that ends waits for the disk to take the last lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Proxy {
     table: ArcSwap<RoutingTable>,
@@ -35,6 +40,7 @@ pub struct Proxy {
     metrics: Arc<GatewayMetrics>,
     unrouted: Arc<RouteMetrics>,
     log: Option<AccessLog>,
+    request_logs: Option<RequestLogWriter>,
     mirrors: Arc<Semaphore>,
 }
 
@@ -45,7 +51,11 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    pub fn new(log: Option<LogFiles>, spool_space: SpoolSpace) -> io::Result<Proxy> {
+    pub fn new(
+        log: Option<LogFiles>,
+        request_logs: Option<RequestLogDirectory>,
+        spool_space: SpoolSpace,
+    ) -> io::Result<Proxy> {
         let metrics: Arc<GatewayMetrics> = Arc::default();
         Ok(Proxy {
             table: ArcSwap::from_pointee(RoutingTable::new(metrics.clone())),
@@ -57,6 +67,9 @@ impl Proxy {
             client_pause_max: client_patience::PAUSE_MAX,
             unrouted: metrics.of("", ""),
             log: log.map(|log| log.start(metrics.clone())).transpose()?,
+            request_logs: request_logs
+                .map(|directory| RequestLogWriter::start(directory, metrics.n_lost_log_lines.clone()))
+                .transpose()?,
             metrics,
             mirrors: Arc::new(Semaphore::new(MIRRORS_MAX)),
         })
@@ -85,6 +98,22 @@ impl Proxy {
 
     pub fn log(&self) -> Option<&AccessLog> {
         self.log.as_ref()
+    }
+
+    /// Returns the request log of an action's route, unless it is off.
+    pub fn request_log(&self, action: &CompiledAction) -> Option<Arc<SiteLog>> {
+        let (writer, owner) = self.request_logs.as_ref().zip(action.source.log_owner.as_ref())?;
+        Some(action.request_log.get_or_init(|| writer.site(owner, &action.source.route)).clone())
+    }
+
+    /// Blocks until the request logs have all requests that have ended.
+    pub fn flush_request_logs(&self) {
+        self.request_logs.iter().for_each(|writer| writer.flush(FLUSH_TIMEOUT));
+    }
+
+    pub fn set_disk_policy(&self, policy: DiskPolicy) {
+        self.spool_space.set_policy(policy);
+        self.request_logs.iter().for_each(|writer| writer.set_disk_policy(policy));
     }
 
     pub fn mirror_seat(&self) -> Option<OwnedSemaphorePermit> {

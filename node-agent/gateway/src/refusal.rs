@@ -10,7 +10,7 @@ const UNAVAILABLE: &str = "this site is not available right now; please try agai
 pub struct Refusal {
     pub status: StatusCode,
     pub reason: String,
-    /// The reason may name routes, Services or pods, so only the access log gets it.
+    /// The reason may name routes, Services or pods, so only the logs get it.
     is_internal: bool,
 }
 

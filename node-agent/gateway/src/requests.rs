@@ -39,7 +39,7 @@ pub use refusal::is_grpc;
 use response_buffer::BufferedResponse;
 use retries::PodAnswer;
 pub use routing::WrittenTarget;
-use routing::{Destination, RoutedRequest};
+use routing::{Destination, RoutedRequest, UnmatchedRequest};
 use upgrades::Upgrade;
 
 use crate::{
@@ -50,6 +50,7 @@ use crate::{
     pods::{BodyFailure, ClientBody, Endpoint, IncomingBody, PodBackend, PodRequest},
     proxy::Proxy,
     refusal::{Refusal, refuse, unavailable},
+    request_log::RequestLogLine,
     spool::Spool,
     table::{CompiledAction, CompiledBackend, RoutingTable},
 };
@@ -98,15 +99,14 @@ impl Proxy {
             Ok(Destination::PlainProbe(url)) => {
                 return redirects::to(&url, 307).unwrap_or_else(|refusal| refusal.answer(is_grpc));
             }
-            Err(refusal) => {
-                let mut response = refusal.answer(is_grpc);
-                response.headers_mut().insert(header::SERVER, SERVER.clone());
-                return recorded(response, RequestRecord::new(started, self.unrouted()));
-            }
+            Ok(Destination::Unmatched(unmatched)) => return self.refuse_unmatched(*unmatched, &request, started),
+            Err(refusal) => return unrouted(refusal, is_grpc, RequestRecord::new(started, self.unrouted())),
         };
         let action = routed.action;
         let cors = cors_headers(action, &request).map(Box::new);
         let mut record = RequestRecord::new(started, &action.metrics);
+        record.line =
+            self.request_log(action).map(|log| RequestLogLine::new(log, &request, &routed.host, routed.caller.address));
         if action.source.has_access_log {
             record.log = self.log_entry(&request, &routed);
         }
@@ -148,8 +148,8 @@ impl Proxy {
             };
             self.forward(&action.source, &mut forwarding, connection, &mut record, started).await
         };
-        if let (Err(refusal), Some(log)) = (&answered, &mut record.log) {
-            log.error = Some(refusal.reason.clone());
+        if let Err(refusal) = &answered {
+            record.log_refusal(&refusal.reason);
         }
         let mut response = answered.unwrap_or_else(|refusal| refusal.answer(is_grpc));
         if let Some(finish) = finish {
@@ -167,6 +167,19 @@ impl Proxy {
         }
         action.response_headers.apply(response.headers_mut());
         recorded(response, record)
+    }
+
+    fn refuse_unmatched(
+        &self,
+        UnmatchedRequest { routes, host, client, refusal }: UnmatchedRequest<'_>,
+        request: &ClientRequest,
+        started: Instant,
+    ) -> Response<AnswerBody> {
+        let mut record = RequestRecord::new(started, self.unrouted());
+        let log = routes.logs_unmatched.as_ref().and_then(|action| self.request_log(action));
+        record.line = log.map(|log| RequestLogLine::new(log, request, &host, client));
+        record.log_refusal(&refusal.reason);
+        unrouted(refusal, is_grpc(request.headers()), record)
     }
 
     /// What the gateway answers before a login or a pod is asked; `None` if the request goes on.
@@ -235,6 +248,9 @@ impl Proxy {
         if let Some(log) = &mut record.log {
             trace::told(&head.headers).clone_into(&mut log.trace);
         }
+        if let Some(line) = &mut record.line {
+            line.set_trace(trace::id(&head.headers));
+        }
         if let Some(host) =
             source.rewrite.as_ref().and_then(|rewrite| HeaderValue::try_from(rewrite.host.as_ref()?).ok())
         {
@@ -298,8 +314,11 @@ impl Proxy {
         }
         let (answer, guard, deadline) = loop {
             let pinned = backend.pinned.take();
+            let line = record.line.as_mut();
             let failed =
-                match retries::send(source, &backend.pods, pinned, request, body, upgrade.is_some(), deadline).await {
+                match retries::send(source, &backend.pods, pinned, (request, body), upgrade.is_some(), deadline, line)
+                    .await
+                {
                     Ok(answered) => break answered,
                     Err(failed) => failed,
                 };
@@ -391,6 +410,12 @@ impl Proxy {
             to: self.log()?.clone(),
         }))
     }
+}
+
+fn unrouted(refusal: Refusal, is_grpc: bool, record: RequestRecord) -> Response<AnswerBody> {
+    let mut response = refusal.answer(is_grpc);
+    response.headers_mut().insert(header::SERVER, SERVER.clone());
+    recorded(response, record)
 }
 
 fn recorded(mut response: Response<AnswerBody>, mut record: RequestRecord) -> Response<AnswerBody> {

@@ -71,7 +71,10 @@ impl Gateway {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("gateway.sock");
         let log = LogFiles::open(&log_path(directory.path())).unwrap();
-        let mut proxy = Proxy::new(Some(log), SpoolSpace::open(&directory.path().join("spool")).unwrap()).unwrap();
+        let request_logs = crate::open_request_logs(&copepod_request_logs::dir(directory.path())).unwrap();
+        let mut proxy =
+            Proxy::new(Some(log), Some(request_logs), SpoolSpace::open(&directory.path().join("spool")).unwrap())
+                .unwrap();
         proxy.client_pause_max = client_pause_max;
         let task = tokio::spawn(run(control::bind(&socket).unwrap(), proxy, former));
         let link = GatewayLink::connect(&socket).await.unwrap();

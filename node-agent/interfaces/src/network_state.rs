@@ -170,6 +170,8 @@ pub struct SliceEndpoint {
     /// Its pod runs on this node.
     pub is_local: bool,
     pub hostname: Option<Box<str>>,
+    /// The name of its pod, or empty.
+    pub pod: Box<str>,
     /// The zones whose clients it is meant for.
     pub for_zones: Box<[String]>,
 }

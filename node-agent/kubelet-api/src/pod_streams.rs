@@ -20,6 +20,7 @@ use copepod_host::{
 use copepod_interfaces::{ExecOutput, RuntimeBackend};
 use copepod_pod_workers::{PodWorkers, WorkerHandle};
 use copepod_proto::nodes::LogRequest;
+use copepod_request_logs::RequestLogReader;
 use tokio::sync::Semaphore;
 
 use crate::frames::{TunnelSender, send};
@@ -29,6 +30,9 @@ static READ_TURNS: Semaphore = Semaphore::const_new(2);
 
 /// Limits searches to one core. They have their own turns, so that an expensive pattern delays no other log.
 static SEARCH_TURNS: Semaphore = Semaphore::const_new(1);
+
+/// How often a followed request log is checked. Each check lists the files of all sites.
+const REQUESTS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Serves the streams that clients open to pods.
 pub struct PodStreams {
@@ -79,6 +83,12 @@ impl PodStreams {
         nobody_reads: impl Future<Output = ()>,
     ) -> Result<(), Status> {
         self.require_containers()?;
+        if request.requests.is_some() {
+            return tokio::select! {
+                outcome = self.request_log(request.clone(), up) => outcome,
+                () = nobody_reads => Ok(()),
+            };
+        }
         if request.search.is_some() {
             return tokio::select! {
                 outcome = self.search_logs(request.clone(), up) => outcome,
@@ -160,6 +170,30 @@ impl PodStreams {
             let Some(lines) = lines else { return Ok(()) };
             if !lines.is_empty() && !send(up, lines).await {
                 return Ok(());
+            }
+        }
+    }
+
+    /// Sends this node's part of the request log of a route.
+    async fn request_log(&self, request: LogRequest, up: &TunnelSender) -> Result<(), Status> {
+        let follows = request.follow;
+        let node = self.node.clone();
+        let open = move || RequestLogReader::open(copepod_request_logs::dir(&node.data_dir), &node.name, &request);
+        let mut reader = off_thread(&SEARCH_TURNS, open).await?;
+        loop {
+            let lines;
+            (lines, reader) = off_thread(&SEARCH_TURNS, move || Ok((reader.step()?, reader))).await?;
+            match lines {
+                Some(lines) => {
+                    if !lines.is_empty() && !send(up, lines).await {
+                        return Ok(());
+                    }
+                }
+                None if follows => {
+                    tokio::time::sleep(REQUESTS_INTERVAL).await;
+                    reader = off_thread(&READ_TURNS, move || reader.refresh().map(|()| reader)).await?;
+                }
+                None => return Ok(()),
             }
         }
     }

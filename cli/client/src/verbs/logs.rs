@@ -1,11 +1,13 @@
 //! `copepod logs`: the log of one container, or those of many merged by time.
 //!
 //! For many, `pods` finds the containers, a `reader` for each copies its lines into a `spool`, and `merge` prints them.
-//! A `search` of the past is one request, which the nodes and the server filter and merge.
+//! A `search` of the past is one request, which the nodes and the server filter and merge, and so is the log of a
+//! site's `requests`.
 
 mod merge;
 mod pods;
 mod reader;
+mod requests;
 mod search;
 mod selectors;
 mod spool;
@@ -35,7 +37,8 @@ use crate::{
 
 #[derive(Args)]
 pub struct Logs {
-    /// Pod, Compose service or workload, as NAME or TYPE/NAME [default: all services of the Compose project]
+    /// Pod, Compose service or workload, as NAME or TYPE/NAME, or ingress/NAME for the requests to a site [default: all
+    /// services of the Compose project]
     #[arg(conflicts_with = "labels")]
     what: Option<String>,
     /// Additional Compose services, or a container name if the first argument is a pod or TYPE/NAME
@@ -164,6 +167,10 @@ pub async fn run(mut logs: Logs, client: &Client, namespace: &str) -> CliResult 
     [logs.since, logs.until] = moments::period(logs.since.as_deref(), logs.until.as_deref())?;
     if logs.params().since_seconds == Some(0) {
         return Err(CliError::new("--since must be at least 1s"));
+    }
+
+    if let Some(route) = logs.what.as_deref().and_then(requests::LoggedRoute::parse) {
+        return requests::print(&logs, route, client, namespace).await;
     }
 
     logs.is_of_services = logs.is_unknown_to_kubectl();

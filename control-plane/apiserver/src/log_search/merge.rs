@@ -12,7 +12,7 @@ use crate::tunnels::LogStream;
 const LINE_BYTES_MAX: usize = 2 << 20;
 
 /// The most lines in one piece of the response.
-const BATCH_LINES: usize = 64;
+pub const BATCH_LINES: usize = 64;
 
 /// The results of one node.
 pub struct NodeLogLines {
@@ -27,7 +27,7 @@ impl NodeLogLines {
     }
 
     /// Returns the next line with its line feed. A failure becomes the last line, so that the other nodes continue.
-    async fn next_line(&mut self) -> Option<Bytes> {
+    pub async fn next_line(&mut self) -> Option<Bytes> {
         let pieces = self.pieces.as_mut()?;
         let failure = loop {
             if let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {

@@ -195,6 +195,7 @@ fn log_query_at(pod: &Key, place: LogLocation, container: String, query: &Query)
         limit_bytes: not_negative("limitBytes", 1)?,
         namespace_created: None,
         search: None,
+        requests: None,
     })
 }
 

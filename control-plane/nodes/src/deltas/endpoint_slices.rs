@@ -13,6 +13,9 @@ use copepod_store::SERVICE_NAME;
 /// kube-proxy watches only the slices that have none of these labels.
 const UNPROXIED: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
 
+/// The name in a `targetRef` can be any text.
+const POD_NAME_BYTES_MAX: usize = 253;
+
 /// A whole slice.
 pub fn whole(object: &Object) -> Slice {
     let Some(slice) = read(object) else { return Slice { revision: object.revision.0, ..named(&object.key) } };
@@ -64,6 +67,7 @@ fn by_address(slice: &v1::EndpointSlice) -> BTreeMap<&str, Endpoint> {
 fn endpoint(listed: &v1::Endpoint) -> Endpoint {
     let conditions = listed.conditions.as_ref();
     let zones = listed.hints.iter().flat_map(|hints| hints.for_zones.iter().flatten());
+    let pod = listed.target_ref.as_ref().filter(|target| target.kind.as_deref() == Some("Pod"));
     Endpoint {
         addresses: listed.addresses.clone(),
         ready: conditions.and_then(|conditions| conditions.ready) != Some(false),
@@ -72,6 +76,7 @@ fn endpoint(listed: &v1::Endpoint) -> Endpoint {
         node: listed.node_name.clone().unwrap_or_default(),
         hostname: listed.hostname.clone().unwrap_or_default(),
         for_zones: zones.map(|zone| zone.name.clone()).collect(),
+        pod: pod.and_then(|pod| pod.name.clone()).filter(|name| name.len() <= POD_NAME_BYTES_MAX).unwrap_or_default(),
     }
 }
 

@@ -185,9 +185,9 @@ impl DataPathCompiler {
         }
         due.extend(self.frontends.settle());
         let mut changes = DataPathChanges::default();
-        due.into_iter().for_each(|key| self.update_service(key, now, &mut changes));
+        due.iter().for_each(|key| self.update_service(key.clone(), now, &mut changes));
         self.policies.update(&before, now, &mut changes);
-        self.gateway.update((&before, now), changes.services.keys().map(|key| &**key), &self.services);
+        self.gateway.update((&before, now), due.iter().map(|key| &**key), &self.services, &self.slices);
         self.gateway.follow(&self.frontends);
         let is_serving = |state: &GatewayState| state.ports.contains_key(":80") && !state.hosts.is_empty();
         self.frontends.set_has_ingresses(self.gateway().is_some_and(is_serving));

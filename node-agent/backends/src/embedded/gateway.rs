@@ -45,6 +45,7 @@ struct GatewayProcess {
     log: PathBuf,
     /// Where it buffers bodies.
     spool: PathBuf,
+    request_logs: PathBuf,
     disk_policy: DiskPolicy,
     /// Outside of the agent's service, which may end without it.
     cgroup: String,
@@ -60,6 +61,7 @@ impl GatewayManager {
             socket: config.run_dir.join(copepod_daemons::GATEWAY_SOCKET),
             log: config.log_root.join("copepod/gateway.log"),
             spool: config.data_dir.join("gateway-spool"),
+            request_logs: copepod_request_logs::dir(&config.data_dir),
             disk_policy: config.disk_policy,
             cgroup: format!("copepod/{}/gateway", config.cgroup),
             link: None,
@@ -160,7 +162,7 @@ impl GatewayProcess {
 
     async fn start(&self) -> io::Result<GatewayLink> {
         let mut command = Command::new(&self.program);
-        command.arg("gateway").arg(&self.socket).arg(&self.log).arg(&self.spool);
+        command.arg("gateway").arg(&self.socket).arg(&self.log).arg(&self.spool).arg(&self.request_logs);
         copepod_daemons::start(command, &self.socket, &self.cgroup, || GatewayLink::connect(&self.socket)).await
     }
 }

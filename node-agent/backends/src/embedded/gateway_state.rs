@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -29,12 +29,14 @@ impl GatewayCompiler {
         self.state.as_ref()
     }
 
-    /// Follows the changes of routes, and those of the services with the keys `touched`. `services` are all, by key.
+    /// Follows the changes of routes, and those of the services with the keys `touched`. `services` are all, by key,
+    /// and `slices` has the key of each service with the key of each of its EndpointSlices.
     pub fn update<'a>(
         &mut self,
         (before, now): (&ClusterNetworkState, &ClusterNetworkState),
         touched: impl Iterator<Item = &'a str>,
         services: &BTreeMap<Arc<str>, Arc<Service>>,
+        slices: &BTreeSet<(String, String)>,
     ) {
         let Some(routes) = &now.routes else { return };
         let state = self.state.get_or_insert_default();
@@ -62,7 +64,10 @@ impl GatewayCompiler {
         }
         for backend in due {
             let service = services.get(backend.0.as_str()).map(AsRef::as_ref);
-            let made = self.backends.get(&backend).map(|target| with_pods(target, service));
+            let made = self
+                .backends
+                .get(&backend)
+                .map(|target| Backend { pod_names: pod_names(&backend.0, slices, now), ..with_pods(target, service) });
             put(&mut state.backends, &backend.1, made.map(Arc::new).as_ref());
         }
         state.certificates = now.certificates.clone();
@@ -99,6 +104,16 @@ fn put<K: Clone + Ord + std::str::FromStr, T>(map: &mut OrdMap<K, Arc<T>>, key: 
         Some(value) => drop(map.insert(key, value.clone())),
         None => drop(map.remove(&key)),
     }
+}
+
+fn pod_names(
+    service: &str,
+    slices: &BTreeSet<(String, String)>,
+    now: &ClusterNetworkState,
+) -> BTreeMap<IpAddr, String> {
+    let own = slices.range((service.to_owned(), String::new())..).take_while(|(own, _)| own == service);
+    let endpoints = own.filter_map(|(_, key)| now.slices.get(key)).flat_map(|slice| &slice.endpoints);
+    endpoints.filter(|(_, it)| !it.pod.is_empty()).map(|(address, it)| (*address, it.pod.to_string())).collect()
 }
 
 /// With the pods that take requests; if there are none, with those that are about to end and still do.
@@ -160,12 +175,12 @@ mod tests {
         let mut cluster = ClusterNetworkState::default();
         cluster.certificates.insert("d/cert".to_owned(), Arc::new(certificate));
         let (mut compiler, mut before) = (GatewayCompiler::default(), cluster.clone());
-        compiler.update((&before, &cluster), [].into_iter(), &BTreeMap::new());
+        compiler.update((&before, &cluster), [].into_iter(), &BTreeMap::new(), &BTreeSet::new());
         assert_eq!(compiler.state(), None, "nobody has said yet that there is nothing");
         cluster.routes = Some(entries.into_iter().map(|(key, entry)| (key.to_owned(), entry)).collect());
         let mut endpoints = |service: Option<Service>| {
             let services = service.map(|service| ("d/web".into(), Arc::new(service))).into_iter().collect();
-            compiler.update((&before, &cluster), ["d/web"].into_iter(), &services);
+            compiler.update((&before, &cluster), ["d/web"].into_iter(), &services, &BTreeSet::new());
             before = cluster.clone();
             let state = compiler.state().unwrap();
             assert!(state.hosts.contains_key("ingress a.test") && state.certificates.contains_key("d/cert"));

@@ -19,6 +19,7 @@ use crate::{
     metrics::RouteMetrics,
     pods::{ClientBody, Http1Body, Http2Body, RequestGuard},
     rate_limits::RateSeat,
+    request_log::RequestLogLine,
 };
 
 pub struct AnswerBody {
@@ -88,6 +89,13 @@ impl AnswerBody {
     pub fn record(&mut self, record: RequestRecord) {
         self.record = Some(record);
     }
+
+    /// The status has been sent, so only the log can tell that the response has failed.
+    fn log_failure(&mut self, error: &io::Error) {
+        if let Some(line) = self.record.as_mut().and_then(|record| record.line.as_mut()) {
+            line.set_error(&format!("the response is incomplete: {error}"));
+        }
+    }
 }
 
 impl Body for AnswerBody {
@@ -107,7 +115,9 @@ impl Body for AnswerBody {
                 if let Some(deadline) = &mut this.deadline
                     && deadline.as_mut().poll(cx).is_ready()
                 {
-                    return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
+                    let error = io::ErrorKind::TimedOut.into();
+                    this.log_failure(&error);
+                    return Poll::Ready(Some(Err(error)));
                 }
             }
             Poll::Ready(Some(Ok(frame))) => {
@@ -115,7 +125,8 @@ impl Body for AnswerBody {
                     record.n_sent += data.len() as u64;
                 }
             }
-            Poll::Ready(_) => (),
+            Poll::Ready(Some(Err(error))) => this.log_failure(error),
+            Poll::Ready(None) => (),
         }
         polled
     }
@@ -150,6 +161,7 @@ pub struct RequestRecord {
     pub body: Option<ClientBody>,
     pub guard: Option<RequestGuard>,
     pub log: Option<Box<LogEntry>>,
+    pub line: Option<RequestLogLine>,
     pub seat: Option<Box<RateSeat>>,
 }
 
@@ -165,7 +177,17 @@ impl RequestRecord {
             body: None,
             guard: None,
             log: None,
+            line: None,
             seat: None,
+        }
+    }
+
+    pub fn log_refusal(&mut self, reason: &str) {
+        if let Some(log) = &mut self.log {
+            log.error = Some(reason.to_owned());
+        }
+        if let Some(line) = &mut self.line {
+            line.set_error(reason);
         }
     }
 
@@ -182,6 +204,9 @@ impl Drop for RequestRecord {
         let took: Duration = self.started.elapsed();
         let n_received = self.body.as_ref().map_or(0, ClientBody::n_bytes);
         self.metrics.end(self.status, took, n_received, self.n_sent);
+        if let Some(line) = &self.line {
+            line.write(self.status, took, self.n_sent);
+        }
         if let Some(log) = self.log.take() {
             log.write(self.status, took, n_received, self.n_sent);
         }

@@ -19,6 +19,7 @@ use crate::{
         PodStream, RequestBody, RequestGuard,
     },
     refusal::{Refusal, unavailable},
+    request_log::RequestLogLine,
 };
 
 /// So many pods are tried for one request, whatever the route says.
@@ -47,10 +48,10 @@ pub async fn send(
     action: &RouteAction,
     backend: &PodBackend,
     mut pinned: Option<Arc<Endpoint>>,
-    request: &PodRequest,
-    body: &ClientBody,
+    (request, body): (&PodRequest, &ClientBody),
     is_upgrade: bool,
     deadline: Option<Instant>,
+    mut line: Option<&mut RequestLogLine>,
 ) -> Result<(PodAnswer, RequestGuard, Option<Instant>), Unanswered> {
     let retry = action.retry.as_ref();
     let (mut n_unreached, mut n_retries) = (0, 0);
@@ -63,6 +64,9 @@ pub async fn send(
             .or_else(drawn)
             .ok_or_else(|| unavailable(StatusCode::SERVICE_UNAVAILABLE, backend.why_empty()))?;
         let guard = endpoint.begin();
+        if let Some(line) = &mut line {
+            line.set_pod(backend, &endpoint);
+        }
         let own = super::after(Instant::now, action.backend_timeout_milliseconds);
         let try_deadline = [own, deadline].into_iter().flatten().min();
         if endpoint.gate.is_limiting(request.client)

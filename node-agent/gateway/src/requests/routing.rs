@@ -72,8 +72,17 @@ impl<'a> RoutedRequest<'a> {
     }
 }
 
+/// A request for a known host that none of its routes takes.
+pub struct UnmatchedRequest<'a> {
+    pub routes: &'a HostRoutes,
+    pub host: HeaderValue,
+    pub client: IpAddr,
+    pub refusal: Refusal,
+}
+
 pub enum Destination<'a> {
     Route(RoutedRequest<'a>),
+    Unmatched(Box<UnmatchedRequest<'a>>),
     /// What a certificate authority wants to read.
     Challenge(Arc<str>),
     /// A health check that no route serves, for a host without rules of its own.
@@ -138,10 +147,19 @@ pub fn find<'a>(
         let is_confirmed = table.leaf_certificate(routes).is_some_and(|certificate| probe.expects(certificate));
         return if is_confirmed { Ok(Destination::Probe) } else { Err(nothing(request)) };
     }
-    let (matched, action) = match choose(routes, request, caller.address)? {
-        Some(chosen) => chosen,
-        None if is_health_check && routes.name.is_empty() => return Ok(Destination::Health),
-        None => return Err(nothing(request)),
+    let unmatched = |refusal| {
+        Destination::Unmatched(Box::new(UnmatchedRequest {
+            routes,
+            host: host.clone(),
+            client: caller.address,
+            refusal,
+        }))
+    };
+    let (matched, action) = match choose(routes, request, caller.address) {
+        Ok(Some(chosen)) => chosen,
+        Ok(None) if is_health_check && routes.name.is_empty() => return Ok(Destination::Health),
+        Ok(None) => return Ok(unmatched(nothing(request))),
+        Err(refusal) => return Ok(unmatched(refusal)),
     };
     drop(name);
     let written_target = asked.and_then(|asked| {

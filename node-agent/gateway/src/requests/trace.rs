@@ -19,6 +19,11 @@ pub fn told(headers: &HeaderMap) -> &str {
     headers.get(&TRACEPARENT).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// Returns the ID of the trace, after `continue_trace`.
+pub fn id(headers: &HeaderMap) -> Option<[u8; 32]> {
+    headers.get(&TRACEPARENT)?.as_bytes().get(3..35)?.try_into().ok()
+}
+
 /// Sampled, as pods do that begin a trace by themselves: otherwise those that ask their callers would see none.
 fn new(trace: u128, span: u64) -> HeaderValue {
     let mut text = *b"00-00000000000000000000000000000000-0000000000000000-01";

@@ -1,8 +1,12 @@
 //! What becomes of a request, made ready: headers are checked, ranges are read, and numbers are counted.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+};
 
 use copepod_primitives::cidr::ClientRange;
+use copepod_request_logs::SiteLog;
 use copepod_routes::{RouteAction, WeightedBackend};
 use http::StatusCode;
 
@@ -24,6 +28,8 @@ pub struct CompiledAction {
     pub exempt_clients: Vec<ClientRange>,
     /// Of what the gateway answers by itself.
     pub metrics: Arc<RouteMetrics>,
+    /// Set by the first request.
+    pub request_log: OnceLock<Arc<SiteLog>>,
 }
 
 #[derive(Debug)]
@@ -60,6 +66,7 @@ impl CompiledAction {
             denied_clients: source.access.iter().flat_map(|it| &it.denied_clients).filter_map(range).collect(),
             exempt_clients: source.rate_limit.iter().flat_map(|it| &it.exempt_clients).filter_map(range).collect(),
             metrics: metrics.of(route, ""),
+            request_log: OnceLock::new(),
             source,
         }
     }

@@ -39,6 +39,8 @@ pub struct HostRoutes {
     /// Whether one of these is written with a capital letter.
     has_guarded_capitals: bool,
     pub actions: Vec<Arc<CompiledAction>>,
+    /// The action whose log gets the requests that match no route. A host that namespaces share has none.
+    pub logs_unmatched: Option<Arc<CompiledAction>>,
     /// The Secret with the certificate of this host.
     pub certificate: Option<String>,
     /// It is not served at the nodes' addresses.
@@ -137,6 +139,8 @@ impl HostRoutes {
         }
         routes.actions =
             host.actions.into_iter().map(|action| Arc::new(CompiledAction::new(action, metrics))).collect();
+        let has_one_owner = routes.actions.windows(2).all(|pair| pair[0].source.log_owner == pair[1].source.log_owner);
+        routes.logs_unmatched = routes.actions.first().filter(|_| has_one_owner).cloned();
         routes
     }
 

@@ -3,6 +3,7 @@
 mod access;
 mod beside_nginx;
 mod edge;
+mod request_log;
 mod routing;
 mod to_pods;
 

@@ -190,7 +190,8 @@ impl DiskLayout {
         let mut targets = self.copies()?;
 
         let current_logs = vec![node.log_root.join("pods"), node.log_root.join("copepod")];
-        let kept_logs = vec![node.data_dir.join("logs"), retained::dir(&node.data_dir)];
+        let kept_logs =
+            vec![node.data_dir.join("logs"), retained::dir(&node.data_dir), copepod_request_logs::dir(&node.data_dir)];
         targets.push(ScanTarget::new("logs", "current", &node.log_root, current_logs));
         targets.push(ScanTarget::new("logs", "kept", &node.data_dir, kept_logs));
 

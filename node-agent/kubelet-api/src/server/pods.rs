@@ -80,8 +80,7 @@ pub async fn log(
         since_seconds: kubelet_request.number("sinceSeconds", 1)?,
         since_time: kubelet_request.get("sinceTime").map(str::to_owned),
         limit_bytes: kubelet_request.number("limitBytes", 1)?,
-        namespace_created: None,
-        search: None,
+        ..LogRequest::default()
     };
     let (up, mut pieces) = mpsc::channel(QUEUE);
 

@@ -63,7 +63,7 @@ impl History {
     fn slice(&mut self, namespace: &str) -> EndpointSliceData {
         let [is_ready, is_terminating, is_local] = self.dice.random();
         let for_zones = [self.one(&["east", "west"]).to_owned()].into();
-        let endpoint = SliceEndpoint { is_ready, is_terminating, is_local, hostname: None, for_zones };
+        let endpoint = SliceEndpoint { is_ready, is_terminating, is_local, for_zones, ..SliceEndpoint::default() };
         EndpointSliceData {
             namespace: namespace.into(),
             service: self.one(&["x", "y"]).into(),

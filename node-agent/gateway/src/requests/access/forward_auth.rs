@@ -96,7 +96,7 @@ impl AccessCheck<'_> {
         request.change_headers(&changes);
         let (no_body, deadline) =
             (ClientBody::new(IncomingBody::default(), 0, true), Some(Instant::now() + ANSWER_MAX));
-        let sent = retries::send(&self.routed.action.source, &pods, None, &request, &no_body, false, deadline);
+        let sent = retries::send(&self.routed.action.source, &pods, None, (&request, &no_body), false, deadline, None);
         let (PodAnswer::Response(head, source), _guard, deadline) = sent.await.map_err(|failed| failed.refusal)? else {
             return Err(failure("it switched protocols"));
         };
