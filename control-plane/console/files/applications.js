@@ -8,7 +8,7 @@ import { historyPanel } from "./history.js";
 import { collection } from "./informer.js";
 import { List } from "./list.js";
 import { explain, NAME, NAMESPACE } from "./lists.js";
-import { logs } from "./logs.js";
+import { logs, requestLogOf } from "./logs.js";
 import { isStopped, mayStart, restartApplication, runCronJob, startApplication, stopApplication } from "./operations.js";
 import { can, linkTo } from "./place.js";
 import { RELEASES, releasesOf, releaseTable, rollBack, targetsOf } from "./releases.js";
@@ -196,6 +196,9 @@ const TABS = {
   Overview: overviewOf,
   Logs: ({ title, namespace, workloads }, onEnd) => ({
     element: logs({ name: title, namespace, informer: collection({ plural: "pods", namespace }, { whole: true }), chosen: (pod) => workloads.some(({ object }) => isPodOf(object, pod)), searches: workloads.map(logSearchOf) }, onEnd),
+  }),
+  Requests: ({ title, namespace, routes }, onEnd) => ({
+    element: routes.length ? logs({ name: `${title}-requests`, namespace, searches: routes.map(requestLogOf) }, onEnd) : h("p.note", "This application has no site."),
   }),
   History: (own, onEnd) => ({ element: historyPanel({ objects: [...membersIn(own), ...configurationOf(own)] }, { namespace: own.namespace, onEnd }) }),
 };

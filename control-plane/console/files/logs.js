@@ -1,5 +1,5 @@
-// The logs of a pod or of all pods of a workload, merged by time: followed, or searched in a period. Only the lines in sight are
-// in the page, so that it may have many thousands. Whatever is left out is said.
+// The logs of a pod, of all pods of a workload, or of the requests to sites, merged by time: followed, or searched in a period. Only
+// the lines in sight are in the page, so that it may have many thousands. Whatever is left out is said.
 
 import { lines, pathOf, pause } from "./api.js";
 import { eachFrame, h, setText } from "./dom.js";
@@ -10,6 +10,7 @@ const TAIL = 2000;
 const LINES_MAX = 100_000;
 const STREAMS_MAX = 40;
 const RETRY_MS = 2000;
+const RESUME_MS = 250;
 
 // How long somebody may continue typing before a period is searched again.
 const TYPING_MS = 500;
@@ -102,6 +103,48 @@ async function follow(source, { tail, isPrevious, signal, add, changed }) {
   }
 }
 
+// The kinds that have a request log, by their plural.
+const ROUTE_KINDS = { ingresses: "ingress", httproutes: "httproute", grpcroutes: "grpcroute" };
+
+// Returns the query parameter for the request log of an object, or nothing if it has none.
+export const requestLogOf = ({ plural: kind, name }) => ROUTE_KINDS[kind] && `route=${ROUTE_KINDS[kind]}/${name}`;
+
+// Follows the request log of one route. The server ends each response after a while, and the next one continues from the position
+// on each node.
+async function followRequests(source, { path, tail, signal, add, changed }) {
+  const positions = new Map();
+  const counts = new Map();
+  const advance = (node, time) => time > (positions.get(node) ?? "") && positions.set(node, time);
+  for (let follows = false; !signal.aborted; await pause(RESUME_MS)) {
+    const query = new URLSearchParams([...positions].map(([node, time]) => ["after", `${node}=${time}`]));
+    query.set("follow", String(follows));
+    if (tail) query.set("tailLines", String(tail));
+    source.outages = new Set();
+    try {
+      for await (const part of lines(`${path}&${query}`, "*/*", signal)) {
+        for (const line of "isOpen" in part ? [] : part) {
+          const [first, node, time] = line.split(" ", 3);
+          if (first === "!read") advance(node, time);
+          else if (first.startsWith("!")) (first === "!gone" ? source.gaps : source.outages).add(line.slice(first.length + 1));
+          else {
+            advance(node, first);
+            add({ time: first, text: plainText(line.slice(first.length + node.length + 2)), source });
+            if (!follows && counts.set(node, (counts.get(node) ?? 0) + 1).get(node) === tail) source.isCut = true;
+          }
+        }
+        source.state = "followed";
+        changed();
+      }
+      follows = true;
+    } catch (error) {
+      source.state = error.code === 404 ? "this cluster has no request logs" : error.message;
+      changed();
+      if ([400, 403, 404].includes(error.code)) return;
+      await pause(RETRY_MS);
+    }
+  }
+}
+
 // Reads the result of one search, oldest first, up to `limit` lines. `notice` gets a sentence about each part that is missing.
 async function searchLogs(path, { limit, signal, add, notice, changed }) {
   const stop = new AbortController();
@@ -111,6 +154,7 @@ async function searchLogs(path, { limit, signal, add, notice, changed }) {
       if (signal.aborted) return;
       for (const line of part) {
         const [time, origin = ""] = line.split(" ", 2);
+        if (time === "!read") continue;
         if (time.startsWith("!")) notice(line.slice(time.length + 1));
         else if (count++ < limit) add(time, origin, plainText(line.slice(time.length + origin.length + 2)));
         else return notice(`there are too many lines, so some after ${moment(time)} are missing; use the filter or a shorter period`);
@@ -145,10 +189,12 @@ function periodPicker() {
 const localStamp = (time) => `${localText(time).replace("T", " ")}${time.slice(16, 23)}`;
 
 // `informer` has the pods as whole objects, of which `chosen` are followed. For a time range, each of `searches` is a query parameter
-// that selects pods, including deleted ones.
+// that selects pods, including deleted ones. Without an informer, each is a result of `requestLogOf`.
 export function logs({ name, namespace, informer, chosen, searches, isOnePod = false }, onEnd) {
+  const isOfRequests = !informer;
+  const pathFor = (selection) => `${pathOf({ plural: "pods", namespace, name: isOfRequests ? "-requests" : "-" })}/log?${selection}`;
   const box = (more = {}) => h("input", { type: "checkbox", ...more });
-  const [previous, times, wraps] = [box(), box(), box({ checked: innerWidth < 700 })];
+  const [previous, times, wraps] = [box(), box({ checked: isOfRequests }), box({ checked: innerWidth < 700 })];
   const previousOption = h("label", { hidden: !isOnePod }, previous, " previous container");
   const period = periodPicker();
   const gaps = h("p.warning", { role: "status" });
@@ -167,17 +213,18 @@ export function logs({ name, namespace, informer, chosen, searches, isOnePod = f
   let [follows, isDirty, tail, nDropped, nFound, nLeftOut, problem] = [true, true, TAIL, 0, 0, 0, ""];
   let stop = new AbortController();
 
-  const label = ({ source }) => (isOnePod && container.value ? "" : source.label);
+  const label = ({ source }) => (isOfRequests || (isOnePod && container.value) ? "" : source.label);
   const omissions = () => [
-    [...sources.values()].some((source) => source.isCut) && `began with the last ${digits(TAIL)} lines${sources.size > 1 ? " of each container" : ""}`,
+    [...sources.values()].some((source) => source.isCut) && `began with the last ${digits(TAIL)} lines${isOfRequests ? " of each node" : sources.size > 1 ? " of each container" : ""}`,
     nDropped && `${plural(nDropped, "older line")} dropped; copepod logs prints all`,
     nLeftOut && `${plural(nLeftOut, "older container")} not read`,
     problem,
     ...(range?.notices ?? []),
+    ...new Set([...sources.values()].flatMap((source) => [...(source.gaps ?? []), ...(source.outages ?? [])])),
     ...new Set([...sources.values()].filter((source) => !["followed", "end of log", "previous container", "reading…"].includes(source.state)).map((source) => source.state)),
   ].filter(Boolean);
   const arrange = () => {
-    if (sources.size > 1) all.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
+    if (isOfRequests || sources.size > 1) all.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
     if (all.length > LINES_MAX) nDropped += all.splice(0, all.length - LINES_MAX * 0.9).length;
     const word = range ? "" : search.value.toLowerCase();
     const found = word ? all.filter((line) => `${label(line)} ${line.text}`.toLowerCase().includes(word)) : all;
@@ -218,6 +265,15 @@ export function logs({ name, namespace, informer, chosen, searches, isOnePod = f
   const changed = () => {
     isDirty = true;
     draw();
+  };
+
+  const attachRoutes = () => {
+    const { signal } = stop;
+    const add = (line) => !signal.aborted && all.push(line);
+    for (const route of searches) {
+      sources.set(route, { state: "reading…", colour: 0, gaps: new Set() });
+      followRequests(sources.get(route), { path: pathFor(route), tail, signal, add, changed });
+    }
   };
 
   // Begins to read the containers that are new.
@@ -270,8 +326,8 @@ export function logs({ name, namespace, informer, chosen, searches, isOnePod = f
     if (search.value) query.set("grep", `(?i)${search.value.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&")}`);
 
     const options = { limit: Math.floor(LINES_MAX / searches.length), signal, add: addFound, notice: (text) => current.notices.add(text), changed };
-    for (const pods of searches) {
-      if (!signal.aborted) await searchLogs(`${pathOf({ plural: "pods", namespace, name: "-" })}/log?${pods}&${query}`, options);
+    for (const selection of searches) {
+      if (!signal.aborted) await searchLogs(`${pathFor(selection)}&${query}`, options);
     }
     current.isDone = true;
     changed();
@@ -284,6 +340,7 @@ export function logs({ name, namespace, informer, chosen, searches, isOnePod = f
     range = period.terms() && { isDone: false, notices: new Set() };
     previousOption.hidden = !isOnePod || Boolean(range);
     if (range) searchRange(range, stop.signal);
+    else if (isOfRequests) attachRoutes();
     else attach();
     changed();
   };
@@ -315,7 +372,8 @@ export function logs({ name, namespace, informer, chosen, searches, isOnePod = f
   });
   const observer = new ResizeObserver(changed);
   observer.observe(frame);
-  onEnd(informer.subscribe(attach));
+  if (isOfRequests) restart();
+  else onEnd(informer.subscribe(attach));
   onEnd(() => {
     stop.abort();
     clearTimeout(typing);

@@ -10,7 +10,7 @@ import { age, pinnedImages, yaml } from "./format.js";
 import { historyPanel } from "./history.js";
 import { collection, owner } from "./informer.js";
 import { eventsPanel, explain, listPanel, podsPanel } from "./lists.js";
-import { logs } from "./logs.js";
+import { logs, requestLogOf } from "./logs.js";
 import { lossPanel } from "./node-loss.js";
 import { runCronJob, suspendCronJob } from "./operations.js";
 import { can, hrefOf } from "./place.js";
@@ -95,7 +95,9 @@ function tabsOf({ resource, object, kind, name, namespace, informer }) {
   };
   const events = ({ onEnd }) => eventsPanel({ namespace, onEnd }, `fieldSelector=involvedObject.uid%3D${object.metadata.uid}`);
   const history = ({ onEnd }) => historyPanel({ objects: [{ group: resource.group, plural: resource.plural, namespace, name }] }, { namespace, onEnd });
-  return { "": overviewOf, ...(isPod ? ofPod : kind ? { logs: ofWorkload } : {}), events, history, yaml: yamlOf };
+  const requests = resource.group?.endsWith("networking.k8s.io") && requestLogOf({ plural: resource.plural, name });
+  const ofRoute = requests ? { logs: ({ onEnd }) => logs({ name, namespace, searches: [requests] }, onEnd) } : {};
+  return { "": overviewOf, ...(isPod ? ofPod : kind ? { logs: ofWorkload } : ofRoute), events, history, yaml: yamlOf };
 }
 
 // A button appears if the user may do what it does.

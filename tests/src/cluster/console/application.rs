@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{ConsoleProcess, browser::Browser};
-use crate::cluster::harness::{BUSYBOX, LabCluster, PATIENCE, text, within};
+use crate::cluster::harness::{BUSYBOX, LabCluster, PATIENCE, run, text, within};
 
 const PROJECT: &str = r#"
 name: shop
@@ -114,6 +114,19 @@ fn a_team_pastes_changes_rolls_back_stops_and_starts_its_application() {
     browser.click("button", "Run now");
     confirm(&browser, "1 pod would start on n1", "Run");
     browser.until_shown("the report is done");
+
+    // Requests are followed, and then searched.
+    browser.click("nav a", "Applications");
+    browser.click("main a", "shop");
+    browser.click(".tabs a", "Requests");
+    let gateway = format!("shop.test:80:{}", cluster.node_address("n1"));
+    for path in ["/cart", "/checkout"] {
+        run("curl", &["-sS", "--noproxy", "*", "--resolve", &gateway, &format!("http://shop.test{path}")]);
+        browser.until_shown(&format!("path={path}"));
+    }
+    browser.click("option", "Last hour");
+    browser.write("input[type=search]", "path=/cart");
+    browser.until_shown("1 line · end of search");
 }
 
 #[test]
