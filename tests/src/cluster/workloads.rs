@@ -24,6 +24,7 @@ mod one_off;
 pub(crate) mod ordered_certificates;
 pub(crate) mod pods;
 pub(crate) mod releases;
+mod request_log;
 mod secret_values;
 mod stateful;
 pub(crate) mod streams;
