@@ -300,18 +300,23 @@ impl<'a> VolumeBackup<'a> {
             snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
         }
 
-        // Without anything to copy, passes before the last one only serve to shorten a pause.
+        let may_be_at_rest = had_all && !self.users(&claims).iter().any(hooks::has_hooks);
+        let mut at_rest = if may_be_at_rest { VolumeCapture::at_rest(snapshots, self.check)? } else { None };
         let mut estimate = Duration::ZERO;
-        if !had_all || !users().is_empty() {
+        if at_rest.is_none() {
             estimate = approach(snapshots, self.check)?;
         }
 
         let (mut pods, has_hooks) = self.prepare_pods(&claims, members.iter().any(|member| member.is_local), budget)?;
         if has_hooks {
             // A hook may have written a dump.
+            at_rest = None;
             estimate = approach(snapshots, self.check)?;
         }
-        let capture = self.transfers.storage.capture(snapshots, &users, estimate, self.check)?;
+        let capture = match at_rest {
+            Some(capture) => capture,
+            None => self.transfers.storage.capture(snapshots, &users, estimate, self.check)?,
+        };
         if claims.iter().any(|claim| self.transfers.storage.is_restoring(&self.request.namespace, claim)) {
             return Err(io::Error::other("a restore is writing to the volume"));
         }

@@ -276,6 +276,11 @@ impl Drop for BackupHooks {
     }
 }
 
+/// Returns whether a pod has a backup hook, valid or not.
+pub fn has_hooks(view: &PodView) -> bool {
+    !matches!(BackupHook::both_of(&view.spec), Ok([None, None]))
+}
+
 /// Starts the post hooks that an earlier agent has left. Called once, before any backup begins.
 pub fn run_leftovers(transfers: &Arc<VolumeTransfers>) {
     for record in fs::read_dir(records(transfers)).into_iter().flatten().flatten().map(|entry| entry.path()) {

@@ -35,6 +35,20 @@ pub struct VolumeCapture {
     pub changes: Vec<Option<String>>,
 }
 
+impl VolumeCapture {
+    /// Captures volumes without a pause, if none has changed since their receiver was found to have all their files.
+    pub fn at_rest(snapshots: &mut [TreeSnapshot], check: ProgressCheck<'_>) -> io::Result<Option<VolumeCapture>> {
+        for snapshot in snapshots.iter_mut() {
+            if !snapshot.capture_at_rest(check)? {
+                return Ok(None);
+            }
+        }
+
+        let changes = vec![None; snapshots.len()];
+        Ok(Some(VolumeCapture { moment: Instant::now(), pause: None, obstacle: None, watch_failure: None, changes }))
+    }
+}
+
 /// Copies while the pods run, until a pass no longer gains on them. Returns how long the last pass took.
 pub fn approach(snapshots: &mut [TreeSnapshot], check: ProgressCheck<'_>) -> io::Result<Duration> {
     let mut last = Duration::MAX;

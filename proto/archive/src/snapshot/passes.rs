@@ -39,13 +39,18 @@ impl TreeSnapshot {
             self.watch_failure = Some("files changed during the pause".to_owned());
         }
 
-        self.pass(None, TreeSelection::All, true, check)?;
-
-        // Two walks that agree show the tree of the moment between them. An earlier one serves as well as a later one.
-        if self.version_ahead.is_some() && self.version_ahead == self.version() {
+        if self.capture_at_rest(check)? {
             return Ok(None);
         }
         self.check_last_pass(is_paused, check)
+    }
+
+    /// Takes a last pass over the complete tree, and returns whether it is as `send_ahead` saw it, with all files settled.
+    /// Two walks that agree show the tree of the moment between them, so the writers need no pause. If they do not agree,
+    /// more passes may follow.
+    pub fn capture_at_rest(&mut self, check: ProgressCheck<'_>) -> io::Result<bool> {
+        self.pass(None, TreeSelection::All, true, check)?;
+        Ok(self.version_ahead.is_some() && self.version_ahead == self.version())
     }
 
     /// Returns why the last pass had to visit the files at rest too, if it had to.

@@ -157,3 +157,38 @@ fn a_directory_that_takes_the_place_of_the_volume_is_not_captured() {
     let error = snapshot.capture(true, GO_ON).unwrap_err();
     assert!(error.to_string().contains("was unmounted or replaced"), "{error}");
 }
+
+#[test]
+fn a_tree_is_at_rest_only_without_a_write_since_the_first_walk_and_is_otherwise_captured_in_a_pause() {
+    let scenes = [false, true].map(|is_written| (Scene::new(&[("f", 8192), ("g", 8192)]), is_written));
+    let bytes = scenes.each_ref().map(|(scene, _)| mapped(&scene.file("f")));
+    bytes.iter().for_each(|byte| byte.store(1, Ordering::SeqCst));
+    settle();
+
+    for ((scene, is_written), byte) in scenes.iter().zip(bytes) {
+        let mut first = unplanned(scene, true);
+        sent(|link| _ = first.send_ahead(link, GO_ON).unwrap());
+        let known = first.known.clone();
+        drop(first);
+
+        let mut snapshot = TreeSnapshot { known, ..unplanned(scene, true) };
+        let can_settle = snapshot.settling.is_some();
+        sent(|link| assert_eq!(snapshot.send_ahead(link, GO_ON).unwrap(), can_settle));
+        if *is_written {
+            byte.store(2, Ordering::SeqCst);
+        }
+        let is_at_rest = snapshot.capture_at_rest(GO_ON).unwrap();
+        assert_eq!(is_at_rest, can_settle && !is_written);
+        if is_at_rest {
+            continue;
+        }
+
+        snapshot.approach(GO_ON).unwrap();
+        byte.store(3, Ordering::SeqCst);
+        assert_eq!(snapshot.capture(true, GO_ON).unwrap(), None);
+        let expected = content_id(&fs::read(scene.volume.join("f")).unwrap());
+        byte.store(4, Ordering::SeqCst);
+        let tree = sent(|link| assert_eq!(snapshot.send(link, true).unwrap(), None));
+        assert!(tree.iter().any(|record| matches!(record, ArchiveRecord::Chunk(chunk) if chunk.id == expected)));
+    }
+}
