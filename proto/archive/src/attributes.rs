@@ -21,7 +21,7 @@ use nix::{
         time::TimeSpec,
     },
 };
-use xattr::FileExt;
+use xattr::{FileExt, XAttrs};
 
 use crate::{FileTime, InodeAttributes, descriptors::path_of};
 
@@ -30,20 +30,39 @@ pub(crate) type RefusalVisitor<'a> = &'a mut dyn FnMut(&str, io::Error);
 
 /// For any inode, also one that is only pinned.
 pub(crate) fn set_attributes(inode: impl AsFd, attributes: &InodeAttributes, refused: RefusalVisitor<'_>) {
-    Target::Pinned(path_of(&inode)).set(attributes, refused);
+    AttributeTarget::Pinned(path_of(&inode)).set(attributes, refused);
 }
 
 /// The same for an open file, which needs no look-ups in `/proc`.
 pub(crate) fn set_file_attributes(file: &File, attributes: &InodeAttributes, refused: RefusalVisitor<'_>) {
-    Target::Open(file).set(attributes, refused);
+    AttributeTarget::Open(file).set(attributes, refused);
 }
 
-enum Target<'a> {
+/// An inode whose attributes are set.
+pub(crate) enum AttributeTarget<'a> {
     Open(&'a File),
+    /// With the `path_of` the inode.
     Pinned(PathBuf),
 }
 
-impl Target<'_> {
+impl AttributeTarget<'_> {
+    /// Also removes the extended attributes that are not among these. Unlike a restore, a move fails for an attribute that
+    /// the file system refuses: the original is still there.
+    pub fn replace(&self, attributes: &InodeAttributes) -> io::Result<()> {
+        // Of an earlier pass, or inherited from the directory. A node with SELinux labels all files.
+        for name in self.list_extended().into_iter().flatten().filter(|name| name != "security.selinux") {
+            if !attributes.extended.iter().any(|(wanted, _)| wanted == name.as_bytes()) {
+                self.remove_extended(&name)?;
+            }
+        }
+
+        let mut outcome = Ok(());
+        self.set(attributes, &mut |what, error| {
+            outcome = Err(io::Error::other(format!("failed to set the {what}: {error}")));
+        });
+        outcome
+    }
+
     /// A new owner takes away capabilities and the set-user-id bit, so it comes first.
     fn set(&self, attributes: &InodeAttributes, refused: RefusalVisitor<'_>) {
         let mut note = |what: &str, outcome: io::Result<()>| outcome.map_err(|error| refused(what, error)).is_ok();
@@ -61,30 +80,46 @@ impl Target<'_> {
 
     fn set_owner(&self, uid: u32, gid: u32) -> io::Result<()> {
         match self {
-            Target::Open(file) => fchown(file, Some(uid), Some(gid)),
-            Target::Pinned(path) => chown(path, Some(uid), Some(gid)),
+            AttributeTarget::Open(file) => fchown(file, Some(uid), Some(gid)),
+            AttributeTarget::Pinned(path) => chown(path, Some(uid), Some(gid)),
         }
     }
 
     fn set_extended(&self, name: &OsStr, value: &[u8]) -> io::Result<()> {
         match self {
-            Target::Open(file) => file.set_xattr(name, value),
-            Target::Pinned(path) => xattr::set_deref(path, name, value),
+            AttributeTarget::Open(file) => file.set_xattr(name, value),
+            AttributeTarget::Pinned(path) => xattr::set_deref(path, name, value),
+        }
+    }
+
+    fn list_extended(&self) -> io::Result<XAttrs> {
+        match self {
+            AttributeTarget::Open(file) => file.list_xattr(),
+            AttributeTarget::Pinned(path) => xattr::list_deref(path),
+        }
+    }
+
+    fn remove_extended(&self, name: &OsStr) -> io::Result<()> {
+        match self {
+            AttributeTarget::Open(file) => file.remove_xattr(name),
+            AttributeTarget::Pinned(path) => xattr::remove_deref(path, name),
         }
     }
 
     fn set_mode(&self, mode: Permissions) -> io::Result<()> {
         match self {
-            Target::Open(file) => file.set_permissions(mode),
-            Target::Pinned(path) if fs::metadata(path)?.is_symlink() => Ok(()),
-            Target::Pinned(path) => fs::set_permissions(path, mode),
+            AttributeTarget::Open(file) => file.set_permissions(mode),
+            AttributeTarget::Pinned(path) if fs::metadata(path)?.is_symlink() => Ok(()),
+            AttributeTarget::Pinned(path) => fs::set_permissions(path, mode),
         }
     }
 
     fn set_times(&self, accessed: &TimeSpec, modified: &TimeSpec) -> nix::Result<()> {
         match self {
-            Target::Open(file) => futimens(file, accessed, modified),
-            Target::Pinned(path) => utimensat(AT_FDCWD, path, accessed, modified, UtimensatFlags::FollowSymlink),
+            AttributeTarget::Open(file) => futimens(file, accessed, modified),
+            AttributeTarget::Pinned(path) => {
+                utimensat(AT_FDCWD, path, accessed, modified, UtimensatFlags::FollowSymlink)
+            }
         }
     }
 }

@@ -99,13 +99,17 @@ fn boundary(bytes: &[u8], n_searched: usize) -> Option<usize> {
 
 /// The next range of a file that is no hole. A file of exabytes that is all holes costs one call.
 pub(crate) fn next_extent(file: &File, within: Range<u64>) -> io::Result<Option<Range<u64>>> {
+    if within.is_empty() {
+        return Ok(None);
+    }
+
     let seek = |from: u64, whence| lseek(file, from as i64, whence).map(|found| (found as u64).min(within.end));
     let extent = seek(within.start, Whence::SeekData).and_then(|start| Ok(start..seek(start, Whence::SeekHole)?));
     match extent {
         // A hole was punched between the two calls. Reading a byte of it makes sure of progress.
         Ok(extent) if extent.start < within.end => Ok(Some(extent.start..extent.end.max(extent.start + 1))),
         Ok(_) | Err(Errno::ENXIO) => Ok(None),
-        Err(Errno::EINVAL | Errno::EOPNOTSUPP) => Ok(Some(within).filter(|rest| !rest.is_empty())),
+        Err(Errno::EINVAL | Errno::EOPNOTSUPP) => Ok(Some(within)),
         Err(error) => Err(error.into()),
     }
 }
@@ -115,9 +119,7 @@ type ChunkVisitor<'a> = &'a mut dyn FnMut(u64, Bytes) -> io::Result<()>;
 /// Passes on the chunks in the first `size` bytes, each with its offset. So a file that keeps growing has an end.
 pub(crate) fn read_chunks(file: &File, size: u64, take: ChunkVisitor<'_>) -> io::Result<()> {
     let mut position = 0;
-    while position < size
-        && let Some(extent) = next_extent(file, position..size)?
-    {
+    while let Some(extent) = next_extent(file, position..size)? {
         position = extent.end;
         cut_extent(file, extent, take)?;
     }

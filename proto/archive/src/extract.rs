@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File},
     io,
+    ops::Range,
     os::{
         fd::{AsFd, OwnedFd},
         unix::fs::FileExt,
@@ -32,12 +33,12 @@ use crate::{
     verifier::unpack,
 };
 
-/// The disk gets the data of a file in steps of this size, so that it works while more arrives and `commit` has little
-/// to wait for.
+/// The disk gets the data of a file in steps of this size, so that it works while more arrives and the final sync has
+/// little to wait for.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
-/// A shorter rest of a file waits for `commit`, where the kernel joins the writes of many files.
-const WRITE_BACK_BYTES_MIN: u64 = 256 << 10;
+/// A shorter rest of a file waits for that sync, where the kernel joins the writes of many files.
+const WRITE_BACK_BYTES_MIN: u64 = 64 << 10;
 
 /// Whether a directory has nothing that somebody put there.
 pub fn is_vacant(root: &Path) -> io::Result<bool> {
@@ -65,35 +66,43 @@ pub fn unfinished_tree(root: &Path) -> PathBuf {
     root.join(STAGING)
 }
 
-/// The file that chunks belong to.
-struct OpenFile {
-    file: File,
-    attributes: InodeAttributes,
-    size: u64,
-    /// Where the last chunk ended. It is `None` for a file that came with its data.
-    written: Option<u64>,
-    /// Up to here the disk has been asked to write.
-    written_back: u64,
+/// A file that is being written, from its start to its end.
+pub(crate) struct OpenFile {
+    pub file: File,
+    pub attributes: InodeAttributes,
+    pub size: u64,
+    /// The file's present length.
+    length: u64,
+    /// What has been written since the disk was last asked to write.
+    dirty: Range<u64>,
 }
 
 impl OpenFile {
-    fn write(&mut self, data: &[u8], offset: u64) -> io::Result<()> {
+    /// Takes a file that has `length` bytes now, and will have `size`.
+    pub fn new(file: File, length: u64, size: u64, attributes: InodeAttributes) -> OpenFile {
+        OpenFile { file, attributes, size, length, dirty: 0..0 }
+    }
+
+    pub fn write(&mut self, data: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(data, offset)?;
-        self.written = Some(offset + data.len() as u64);
+
+        let end = offset + data.len() as u64;
+        self.length = self.length.max(end);
+        self.dirty = if self.dirty.is_empty() { offset..end } else { self.dirty.start..end };
         self.write_back(WRITE_BACK_BYTES);
         Ok(())
     }
 
-    fn write_back(&mut self, n_bytes_min: u64) {
-        if let Some(written) = self.written.filter(|written| written - self.written_back >= n_bytes_min) {
-            begin_write_back(&self.file, self.written_back..written);
-            self.written_back = written;
-        }
+    /// Adds the hole that the file may end with.
+    pub fn finish(&mut self) -> io::Result<()> {
+        self.write_back(WRITE_BACK_BYTES_MIN);
+        if self.length == self.size { Ok(()) } else { self.file.set_len(self.size) }
     }
 
-    fn finish(&mut self) -> io::Result<()> {
-        self.write_back(WRITE_BACK_BYTES_MIN);
-        if self.written == Some(self.size) { Ok(()) } else { self.file.set_len(self.size) }
+    fn write_back(&mut self, n_bytes_min: u64) {
+        if self.dirty.end.saturating_sub(self.dirty.start) >= n_bytes_min {
+            begin_write_back(&self.file, std::mem::take(&mut self.dirty));
+        }
     }
 }
 
@@ -163,7 +172,7 @@ impl TreeExtractor {
             && let Some(mut open) = self.file.take()
         {
             open.finish().map_err(|error| about(self.checker.path())(error))?;
-            set_file_attributes(&open.file, &open.attributes, &mut |what, error| self.note_refusal(what, &error));
+            self.set_file_attributes(&open.file, &open.attributes);
         }
         let goes_on = self.checker.check(record)?;
         let written = match (record, &mut self.file) {
@@ -172,7 +181,7 @@ impl TreeExtractor {
             (ArchiveRecord::Up, _) => {
                 match self.directories.pop() {
                     Some((_, attributes)) if self.directories.is_empty() => self.root_attributes = attributes,
-                    Some((directory, attributes)) => self.set_attributes(&directory, &attributes),
+                    Some((directory, attributes)) => self.set_file_attributes(&directory.into(), &attributes),
                     None => (),
                 }
                 Ok(())
@@ -203,13 +212,14 @@ impl TreeExtractor {
             TreeEntryKind::HardLink => return Ok(linkat(&self.links, &*number, parent, name, AtFlags::empty())?),
             TreeEntryKind::File { size, .. } => {
                 let mut flags = OFlag::O_WRONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let written = self.adopted.is_none().then_some(0);
+                let is_adopted = self.adopted.is_some();
                 match self.adopted.take() {
                     Some(file) => renameat(AT_FDCWD, &file, parent, name)?,
                     None => flags |= OFlag::O_CREAT | OFlag::O_EXCL,
                 }
                 let file = File::from(openat(parent, name, flags, private)?);
-                self.file = Some(OpenFile { file, attributes, size: *size, written, written_back: 0 });
+                let length = if is_adopted { file.metadata()?.len() } else { 0 };
+                self.file = Some(OpenFile::new(file, length, *size, attributes));
             }
             TreeEntryKind::Symlink(target) => symlinkat(&target[..], parent, name)?,
             TreeEntryKind::Fifo => mkfifoat(parent, name, private)?,
@@ -226,6 +236,10 @@ impl TreeExtractor {
 
     fn set_attributes(&mut self, inode: impl AsFd, attributes: &InodeAttributes) {
         set_attributes(inode, attributes, &mut |what, error| self.note_refusal(what, &error));
+    }
+
+    fn set_file_attributes(&mut self, file: &File, attributes: &InodeAttributes) {
+        set_file_attributes(file, attributes, &mut |what, error| self.note_refusal(what, &error));
     }
 
     /// The data is worth more than an attribute that this file system refuses, so that is only noted.

@@ -10,6 +10,9 @@ use crate::{ArchiveRecord, malformed};
 /// Holds the longest chunk, and an entry with all the extended attributes that it may have.
 const RECORD_BYTES_MAX: usize = 4 << 20;
 
+/// Longer data is written from where it is, instead of being copied into its frame first.
+const COPIED_BYTES_MAX: usize = 2048;
+
 pub struct RecordWriter<W> {
     out: W,
     checksum: u32,
@@ -25,15 +28,24 @@ impl<W: Write> RecordWriter<W> {
     pub fn write(&mut self, record: &ArchiveRecord) -> io::Result<usize> {
         self.frame.clear();
         self.frame.extend([0; 4]);
-        record.encode(&mut self.frame);
-        let length = self.frame.len() - 4;
+        let data = record.encode_head(&mut self.frame);
+        let length = self.frame.len() - 4 + data.len();
         if length > RECORD_BYTES_MAX {
             return Err(malformed(format!("a record of {length} bytes is too long")));
         }
         self.frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
-        self.checksum = crc32c::crc32c_append(self.checksum, &self.frame);
+        self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, &self.frame), data);
+
+        if data.len() > COPIED_BYTES_MAX {
+            self.out.write_all(&self.frame)?;
+            self.out.write_all(data)?;
+            self.frame.clear();
+        } else {
+            self.frame.extend_from_slice(data);
+        }
         self.frame.extend(self.checksum.to_le_bytes());
-        self.out.write_all(&self.frame).map(|()| self.frame.len())
+        self.out.write_all(&self.frame)?;
+        Ok(length + 8)
     }
 
     pub fn write_document(&mut self, document: &impl Serialize) -> io::Result<usize> {

@@ -20,6 +20,9 @@ use crate::{ArchiveRecord, RecordReader, RecordWriter, RoomClaim, room::ClaimedR
 /// The size of a message in a tunnel. Each wakes threads in three processes; servers of all releases take up to 1 MiB.
 const MESSAGE_BYTES: usize = 256 << 10;
 
+/// A message begins this far into its buffer, so that it is copied quickly (`transport/src/page_offset.rs`).
+const MESSAGE_OFFSET: usize = 64;
+
 /// How long the other side may be silent. It may be writing gigabytes to its disk, or removing millions of files.
 /// A backup also retries its store for 15 minutes, after up to two minutes without an answer.
 const SILENCE_MAX: Duration = Duration::from_secs(20 * 60);
@@ -171,9 +174,13 @@ struct MessageWriter {
 
 impl Write for MessageWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = MESSAGE_BYTES - self.unsent.len();
+        if self.unsent.is_empty() {
+            self.unsent.reserve_exact(MESSAGE_OFFSET + MESSAGE_BYTES);
+            self.unsent.resize(MESSAGE_OFFSET, 0);
+        }
+
+        let room = MESSAGE_OFFSET + MESSAGE_BYTES - self.unsent.len();
         let length = bytes.len().min(room);
-        self.unsent.reserve_exact(room);
         self.unsent.extend_from_slice(&bytes[..length]);
 
         if length == room {
@@ -187,12 +194,12 @@ impl Write for MessageWriter {
         if self.has_failed {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the connection broke"));
         }
-        if message.is_empty() {
+        if message.len() <= MESSAGE_OFFSET {
             return Ok(());
         }
 
         message.shrink_to_fit();
-        let sent = in_time(&self.runtime, self.messages.send(Bytes::from(message)));
+        let sent = in_time(&self.runtime, self.messages.send(Bytes::from(message).slice(MESSAGE_OFFSET..)));
         self.has_failed = sent.is_err();
         sent
     }

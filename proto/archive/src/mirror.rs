@@ -4,18 +4,19 @@
 //! The stream goes one way. The sender keeps a *manifest* of what it has sent, in a file and in the order of its walk:
 //! each entry, and a digest for each block of a file. A pass merges the walk with the last manifest, so its memory
 //! grows only with the largest directory and with the number of hard links. A file that was settled (see `snapshot`)
-//! and has kept its times is not read again. Of other files, the blocks with a new digest are sent.
+//! and has kept its times is not opened again. Of other files, the blocks with a new digest are sent.
 //!
 //! A pass names every entry, and the receiver removes all others. After writing, it reads back all data of each file
 //! that the sender has read, and compares checksums.
 
+mod outbox;
 mod receiver;
 mod sender;
 mod spool;
 #[cfg(test)]
 mod tests;
 
-use std::{io, ops::Range, path::Path};
+use std::{fs::File, io, ops::Range, path::Path};
 
 pub use receiver::receive_pass;
 pub use sender::{MirrorKey, TreeMirror};
@@ -23,20 +24,20 @@ use serde::{Deserialize, Serialize};
 pub use spool::{SpoolError, apply_spool, spool_pass};
 
 use crate::{
-    ArchiveRecord, DiskSpace, ProgressCheck, consistency::VolumeConsistency, malformed, staging::space_of, walk::walk,
+    ArchiveRecord, ContentId, DiskSpace, ProgressCheck,
+    consistency::VolumeConsistency,
+    file_status::FileStatus,
+    malformed,
+    walk::{ExtendedAttributes, WalkObserver, walk_with},
 };
 
-/// Fails for a tree that a mirror would not copy whole.
+/// Measures a tree without opening its files. Fails if it has an entry that a mirror cannot copy.
 pub fn space_of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSpace> {
-    let mut size = DiskSpace::default();
-    walk(root, i64::MIN, &mut |record, file| {
-        check()?;
-        size.n_files += u64::from(matches!(record, ArchiveRecord::Entry(_)));
-        size.n_bytes += file.map(|file| file.metadata()).transpose()?.as_ref().map_or(0, space_of);
-        refuse_note(&record, false)
-    })?;
+    let mut walk = MeasuringWalk { size: DiskSpace::default(), check };
+    walk_with(root, i64::MIN, &mut walk)?;
+
     // Without the root, as in backups.
-    Ok(DiskSpace { n_files: size.n_files.saturating_sub(1), ..size })
+    Ok(DiskSpace { n_files: walk.size.n_files.saturating_sub(1), ..walk.size })
 }
 
 /// The bytes of data that a pass has gone through so far, and how many of them it had to send.
@@ -45,6 +46,24 @@ pub fn space_of_tree(root: &Path, check: ProgressCheck<'_>) -> io::Result<DiskSp
 pub struct MirrorProgress {
     pub n_seen: u64,
     pub n_sent: u64,
+}
+
+struct MeasuringWalk<'a> {
+    size: DiskSpace,
+    check: ProgressCheck<'a>,
+}
+
+impl WalkObserver for MeasuringWalk<'_> {
+    fn recall(&mut self, found: &FileStatus, _: &ContentId) -> Option<ExtendedAttributes> {
+        self.size.n_bytes += found.space();
+        Some(Vec::new())
+    }
+
+    fn visit(&mut self, record: ArchiveRecord, _: Option<&File>) -> io::Result<()> {
+        (self.check)()?;
+        self.size.n_files += u64::from(matches!(record, ArchiveRecord::Entry(_)));
+        refuse_note(&record, false)
+    }
 }
 
 /// A walk notes what it leaves out, and files that change under it. The next pass makes up only for the latter.
@@ -71,8 +90,18 @@ enum FileStep {
 
 impl FileStep {
     fn record(self, range: Range<u64>, payload: &[u8]) -> ArchiveRecord {
-        let [start, end] = [range.start, range.end].map(u64::to_le_bytes);
-        ArchiveRecord::Piece([&[self as u8][..], &start[..], &end[..], payload].concat())
+        let mut piece = self.head(range, payload.len());
+        piece.extend_from_slice(payload);
+        ArchiveRecord::Piece(piece)
+    }
+
+    /// Begins a piece, with room for a payload of this size.
+    fn head(self, range: Range<u64>, n_payload_bytes: usize) -> Vec<u8> {
+        let mut piece = Vec::with_capacity(1 + size_of_val(&range) + n_payload_bytes);
+        piece.push(self as u8);
+        piece.extend(range.start.to_le_bytes());
+        piece.extend(range.end.to_le_bytes());
+        piece
     }
 
     fn parse(piece: &[u8]) -> io::Result<(FileStep, Range<u64>, &[u8])> {

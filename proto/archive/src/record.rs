@@ -128,6 +128,12 @@ impl ArchiveRecord {
 
     /// Numbers are little-endian, and a length precedes what has no fixed one.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let data = self.encode_head(out);
+        out.extend_from_slice(data);
+    }
+
+    /// Encodes all but the data of a chunk or piece, which ends the record and is returned.
+    pub(crate) fn encode_head(&self, out: &mut Vec<u8>) -> &[u8] {
         let mut tagged = |tag: u8, rest: &[u8]| {
             out.push(tag);
             out.extend_from_slice(rest);
@@ -138,7 +144,10 @@ impl ArchiveRecord {
             ArchiveRecord::Note { is_loss, text } => tagged(3 + u8::from(*is_loss), text.as_bytes()),
             ArchiveRecord::Known(ids) => tagged(5, ids.as_flattened()),
             ArchiveRecord::Document(json) => tagged(6, json),
-            ArchiveRecord::Piece(piece) => tagged(7, piece),
+            ArchiveRecord::Piece(piece) => {
+                tagged(7, &[]);
+                return piece;
+            }
             ArchiveRecord::Checkpoint => tagged(8, &[]),
             ArchiveRecord::End => tagged(9, &[]),
             ArchiveRecord::Failed(why) => tagged(10, why.as_bytes()),
@@ -148,9 +157,10 @@ impl ArchiveRecord {
             }
             ArchiveRecord::Chunk(chunk) => {
                 tagged(12, &[]);
-                chunk.encode(out);
+                return chunk.encode_head(out);
             }
         }
+        &[]
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<ArchiveRecord> {
@@ -246,14 +256,14 @@ impl TreeEntry {
 }
 
 impl FileChunk {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode_head(&self, out: &mut Vec<u8>) -> &[u8] {
         out.extend(self.offset.to_le_bytes());
         out.extend(self.length.to_le_bytes());
         out.extend(self.id);
         match &self.content {
             ChunkContent::Compressed(bytes) => {
                 out.push(0);
-                out.extend_from_slice(bytes);
+                return bytes;
             }
             ChunkContent::Known => out.push(1),
             ChunkContent::Stored(range) => {
@@ -263,6 +273,7 @@ impl FileChunk {
                 out.extend(range.length.to_le_bytes());
             }
         }
+        &[]
     }
 
     fn decode(fields: &mut Fields<'_>) -> io::Result<FileChunk> {

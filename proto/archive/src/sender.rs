@@ -22,6 +22,12 @@ use crate::{
 const COMPRESSION_LEVEL: i32 = 1;
 const MATCH_BYTES_MIN: u32 = 6;
 
+pub(crate) fn new_compressor() -> io::Result<Compressor<'static>> {
+    let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
+    compressor.set_parameter(CParameter::MinMatch(MATCH_BYTES_MIN))?;
+    Ok(compressor)
+}
+
 /// The chunks and fingerprints that the other side has. Clones share them.
 ///
 /// There are two for each file, so only the first half of each is kept. The receiver looks up the complete id, and would
@@ -78,8 +84,7 @@ impl<'a> TreeSender<'a> {
         let known_chunks = deduplicates.then(|| known.clone());
         let work = OrderedWork::new(move || {
             let known = known_chunks.clone();
-            let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
-            compressor.set_parameter(CParameter::MinMatch(MATCH_BYTES_MIN))?;
+            let mut compressor = new_compressor()?;
             Ok(Box::new(move |outgoing| match outgoing {
                 Outgoing::Record(record) => Ok(record),
                 Outgoing::Chunk { offset, bytes, id } => {

@@ -31,6 +31,9 @@ pub const VOLUME_PROTOCOL: &str = "v1.volume.copepod.io";
 /// Clients send 256 KiB at once.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+/// A WebSocket zeroes this much before each read, which yields only one TLS record.
+const READ_BYTES: usize = 16 << 10;
+
 #[derive(Deserialize)]
 pub struct VolumeContentQuery {
     /// JSON of a `VolumeRequest`.
@@ -49,7 +52,7 @@ pub async fn connect(
     };
     AuditNotes::current().object(&Key::new(PERSISTENT_VOLUME_CLAIMS, &*request.namespace, &*request.claim));
 
-    let upgrade = upgrade.protocols([VOLUME_PROTOCOL]).max_message_size(MESSAGE_BYTES_MAX);
+    let upgrade = upgrade.protocols([VOLUME_PROTOCOL]).max_message_size(MESSAGE_BYTES_MAX).read_buffer_size(READ_BYTES);
     let joined = match &query.operation {
         Some(name) => join_operation(service, name, &request, upgrade).await,
         None => join_node(&service, request, upgrade).await,

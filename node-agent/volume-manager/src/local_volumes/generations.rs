@@ -1,6 +1,6 @@
 //! Lists the copies of this node, records their generations, and gives them to claims.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf, sync::Mutex, thread};
 
 use copepod_api::{
     Timestamp,
@@ -14,6 +14,9 @@ use super::{
     markers::{CopyPlace, CopyRecord, DirectoryIdentity},
     old_copies::expiry,
 };
+
+/// Measuring waits for the disk or for one system call per file, so a few copies take hardly longer than one.
+const MEASURED_AT_ONCE: usize = 4;
 
 /// Short enough to type. Two copies of a cluster with the same one are refused, not confused.
 fn copy_id(node: &str, inode: DirectoryIdentity) -> String {
@@ -40,13 +43,30 @@ impl LocalVolumes {
         found.sort_by(|(_, one), (_, other)| one.id.cmp(&other.id));
         found.truncate(COPIES_PER_PAGE);
         if let Some(check) = sizes {
-            for (place, copy) in &mut found {
-                check()?;
-                copy.n_bytes =
-                    copepod_archive::space_of_tree(&place.directory(&self.dir), check).ok().map(|size| size.n_bytes);
-            }
+            self.measure(&mut found, check)?;
         }
         Ok(found.into_iter().map(|(_, copy)| copy).collect())
+    }
+
+    /// Fills in the sizes of the copies that can be measured, several at a time.
+    fn measure(&self, copies: &mut [(CopyPlace, StoredCopy)], check: ProgressCheck<'_>) -> io::Result<()> {
+        let n_threads = copies.len().min(MEASURED_AT_ONCE);
+        let waiting = Mutex::new(copies.iter_mut());
+        let take_next = || lock(&waiting).next();
+        let work = || {
+            while let Some((place, copy)) = take_next() {
+                let size = copepod_archive::space_of_tree(&place.directory(&self.dir), check);
+                copy.n_bytes = size.ok().map(|size| size.n_bytes);
+            }
+        };
+
+        thread::scope(|scope| {
+            for _ in 1..n_threads {
+                scope.spawn(work);
+            }
+            work();
+        });
+        check()
     }
 
     /// Returns each copy with its directory. A copy whose marker cannot be read is left out.

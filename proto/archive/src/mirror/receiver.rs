@@ -6,7 +6,7 @@ use std::{
     io,
     os::{
         fd::{AsFd, OwnedFd},
-        unix::{ffi::OsStrExt, fs::FileExt},
+        unix::fs::FileExt,
     },
     path::Path,
 };
@@ -22,14 +22,16 @@ use super::FileStep;
 use crate::{
     ArchiveRecord, DiskSpace, InodeAttributes, RoomClaim, ScratchDirectory, TreeChecker, TreeEntry, TreeEntryKind,
     VolumeLink, about,
-    attributes::set_attributes,
+    attributes::AttributeTarget,
     checker::STAGING,
     chunks::CHUNK_BYTES_MAX,
     copy::punch_hole,
     descriptors::{names, open_directory, open_root, path_of, pin},
-    extract::make_directory,
+    extract::{OpenFile, make_directory},
     malformed, space_of_record,
 };
+
+const FILE_FLAGS: OFlag = OFlag::O_RDWR.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// Applies a pass to `root`, from its `first` record to the end of its root, and makes it durable. Documents, which
 /// tell the progress, are sent back.
@@ -76,11 +78,12 @@ pub(super) struct MirrorCopy {
     /// Has a name for each inode with several, which is its number.
     links: OwnedFd,
     directories: Vec<MirroredDirectory>,
-    /// With its size.
-    file: Option<(File, u64, InodeAttributes)>,
+    file: Option<OpenFile>,
     precedes: Option<EntryPrefix>,
     checker: TreeChecker,
     decompressor: zstd::bulk::Decompressor<'static>,
+    /// For the data that is written, and for that which is read back.
+    unpacked: Vec<u8>,
     buffer: Vec<u8>,
 }
 
@@ -95,6 +98,7 @@ impl MirrorCopy {
             precedes: None,
             checker: TreeChecker::default(),
             decompressor: zstd::bulk::Decompressor::new()?,
+            unpacked: Vec::new(),
             buffer: Vec::new(),
         })
     }
@@ -125,8 +129,9 @@ impl MirrorCopy {
             ArchiveRecord::Unchanged => self.precedes = Some(EntryPrefix::Unchanged),
             ArchiveRecord::Piece(piece) => self.step(piece)?,
             ArchiveRecord::Entry(_) | ArchiveRecord::Up => {
-                if let Some((file, _, attributes)) = self.file.take() {
-                    replace_attributes(&file, &attributes)?;
+                if let Some(mut open) = self.file.take() {
+                    open.finish()?;
+                    AttributeTarget::Open(&open.file).replace(&open.attributes)?;
                 }
                 self.checker.check(record)?;
                 if let ArchiveRecord::Entry(entry) = record {
@@ -172,12 +177,16 @@ impl MirrorCopy {
                     return Err(malformed("the copy has another size than the file"));
                 }
             }
-            TreeEntryKind::File { size, .. } => {
-                let new = if precedes.is_none() { OFlag::O_CREAT | OFlag::O_EXCL } else { OFlag::empty() };
-                let flags = OFlag::O_RDWR | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | new;
-                let file = File::from(openat(parent, name, flags, private)?);
+            TreeEntryKind::File { size, .. } if precedes == Some(EntryPrefix::Patch) => {
+                let file = File::from(openat(parent, name, FILE_FLAGS, private)?);
                 file.set_len(*size)?;
-                self.file = Some((file, *size, entry.attributes.clone()));
+                self.file = Some(OpenFile::new(file, *size, *size, entry.attributes.clone()));
+            }
+            TreeEntryKind::File { size, .. } => {
+                // Reading the data back would otherwise write the inode once more.
+                let flags = FILE_FLAGS | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOATIME;
+                let file = File::from(openat(parent, name, flags, private)?);
+                self.file = Some(OpenFile::new(file, 0, *size, entry.attributes.clone()));
             }
             TreeEntryKind::Symlink(target) => symlinkat(&target[..], parent, name)?,
             TreeEntryKind::Fifo => mkfifoat(parent, name, private)?,
@@ -206,24 +215,28 @@ impl MirrorCopy {
         };
         unseen.extend(self.directories.is_empty().then(|| STAGING.as_bytes().to_vec()));
         unseen.iter().try_for_each(|name| remove_entry(descriptor.as_fd(), name))?;
-        replace_attributes(&descriptor, &attributes)
+        AttributeTarget::Open(&descriptor.into()).replace(&attributes)
     }
 
     fn step(&mut self, piece: &[u8]) -> io::Result<()> {
         let (step, range, payload) = FileStep::parse(piece)?;
         let length = (range.end - range.start) as usize;
-        let file = self.file.as_ref().filter(|(_, size, _)| range.end <= *size).map(|(file, ..)| file);
-        match (step, file) {
+        match (step, self.file.as_mut().filter(|open| range.end <= open.size)) {
             (FileStep::Patch, _) => self.precedes = Some(EntryPrefix::Patch),
-            (FileStep::Hole, Some(file)) => punch_hole(file, range)?,
-            (FileStep::Data, Some(file)) if length <= CHUNK_BYTES_MAX => {
-                file.write_all_at(&self.decompressor.decompress(payload, length)?, range.start)?;
+            (FileStep::Hole, Some(open)) => punch_hole(&open.file, range)?,
+            (FileStep::Data, Some(open)) if length <= CHUNK_BYTES_MAX => {
+                self.unpacked.clear();
+                self.unpacked.reserve(length);
+                if self.decompressor.decompress_to_buffer(payload, &mut self.unpacked)? != length {
+                    return Err(malformed("a piece has another length than its range"));
+                }
+                open.write(&self.unpacked, range.start)?;
             }
-            (FileStep::Verify, Some(file)) if length <= CHUNK_BYTES_MAX => {
+            (FileStep::Verify, Some(open)) if length <= CHUNK_BYTES_MAX => {
                 if self.buffer.len() < length {
                     self.buffer = vec![0; length];
                 }
-                file.read_exact_at(&mut self.buffer[..length], range.start)?;
+                open.file.read_exact_at(&mut self.buffer[..length], range.start)?;
                 if payload != crc32c::crc32c(&self.buffer[..length]).to_le_bytes() {
                     return Err(malformed(format!("the copy differs from the file after offset {}", range.start)));
                 }
@@ -234,18 +247,6 @@ impl MirrorCopy {
     }
 }
 
-/// Unlike a restore, a move fails for an attribute that the file system refuses: the original is still there.
 pub(super) fn replace_attributes(inode: impl AsFd, attributes: &InodeAttributes) -> io::Result<()> {
-    let path = path_of(&inode);
-    // Of an earlier pass, or inherited from the directory. A node with SELinux labels all files.
-    for name in xattr::list_deref(&path).into_iter().flatten().filter(|name| name != "security.selinux") {
-        if !attributes.extended.iter().any(|(wanted, _)| wanted == name.as_bytes()) {
-            xattr::remove_deref(&path, &name)?;
-        }
-    }
-    let mut outcome = Ok(());
-    set_attributes(&inode, attributes, &mut |what, error| {
-        outcome = Err(io::Error::other(format!("failed to set the {what}: {error}")));
-    });
-    outcome
+    AttributeTarget::Pinned(path_of(&inode)).replace(attributes)
 }

@@ -12,23 +12,21 @@ use std::{
 
 use nix::libc;
 
-use super::{FileStep, MirrorProgress, refuse_note};
+use super::{FileStep, MirrorProgress, outbox::PassOutbox, refuse_note};
 use crate::{
     ArchiveRecord, ContentId, FileTime, KnownIds, ProgressCheck, RecordReader, RecordWriter, TreeEntry, TreeEntryKind,
     TreeSnapshot, VolumeLink, about,
     block_tags::{BlockTag, BlockTagger},
     copy::{read_blocks, write_back},
     file_status::FileStatus,
+    malformed,
     snapshot::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, CapturedBlocks, FileBlock, settling_seconds},
     staging::space_of,
-    walk::walk,
+    walk::{ExtendedAttributes, WalkObserver, walk, walk_with},
 };
 
 /// A database that changes a page costs a block. A manifest takes 32 bytes for each, which is 0.2% of the data.
 const BLOCK_BYTES: usize = 16 << 10;
-
-/// zstd's fastest regular level, which outruns a gigabit network.
-const COMPRESSION_LEVEL: i32 = 1;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -133,16 +131,7 @@ impl TreeMirror {
         let settled = settling_seconds(&self.root)?.map_or(i64::MIN, |seconds| now - seconds);
         let root = self.root.clone();
         self.pass(link, progress, is_last, |pass| {
-            walk(&root, settled, &mut |record, file| match (pass.list(&record)?, file) {
-                (Some(wanted), Some(file)) => {
-                    if wanted.is_settled && !is_last {
-                        write_back(file)?;
-                    }
-                    pass.send_file(file, wanted)
-                }
-                (None, Some(file)) => file.metadata().map(|found| pass.progress.n_seen += space_of(&found)),
-                (_, None) => Ok(()),
-            })
+            walk_with(&root, settled, &mut SendingWalk { pass, settled, name: Vec::new() })
         })
     }
 
@@ -154,7 +143,7 @@ impl TreeMirror {
         progress: &mut MirrorProgress,
     ) -> io::Result<()> {
         self.pass(link, progress, true, |pass| {
-            snapshot.replay(&mut |record, file| match (pass.list(&record)?, file) {
+            snapshot.replay(&mut |record, file| match (pass.list(record)?, file) {
                 (Some(wanted), Some(file)) => match file.blocks(wanted.size)? {
                     Some(blocks) => pass.send_blocks(&blocks, wanted),
                     None => file.read(&mut |file| pass.send_file(file, wanted)),
@@ -175,14 +164,13 @@ impl TreeMirror {
             OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(&self.scratch);
         let file = file.map_err(about(self.scratch.display()))?;
         let mut pass = MirrorPass {
-            link,
+            outbox: PassOutbox::new(link)?,
             progress,
             is_last,
             tagger: BlockTagger::new(&self.key)?,
             old: self.last_pass()?,
             new: RecordWriter::new(BufWriter::new(file.try_clone()?)),
             paths: WalkPaths::default(),
-            compressor: zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?,
             sealed: Vec::new(),
             reported: Instant::now(),
         };
@@ -191,7 +179,7 @@ impl TreeMirror {
         send(&mut pass)?;
         pass.new.write(&ArchiveRecord::End)?;
         pass.new.get_mut().flush()?;
-        pass.link.send_document(&*pass.progress)?;
+        pass.outbox.report(pass.progress)?;
         self.manifest = Some(file);
         Ok(())
     }
@@ -208,8 +196,7 @@ impl WalkPaths {
             self.0.pop();
         }
         let ArchiveRecord::Entry(entry) = record else { return None };
-        let parent = self.0.last().map_or(&[][..], Vec::as_slice);
-        let mut listed = TreeEntry { name: [parent, &entry.name[..], &[0][..]].concat(), ..entry.clone() };
+        let mut listed = TreeEntry { name: self.path_of(&entry.name), ..entry.clone() };
         listed.attributes.accessed = FileTime::default();
         match entry.kind {
             TreeEntryKind::File { .. } => return Some(listed),
@@ -217,6 +204,58 @@ impl WalkPaths {
             _ => (),
         }
         None
+    }
+
+    /// Returns the path of an entry of the present directory.
+    fn path_of(&self, name: &[u8]) -> Vec<u8> {
+        [self.0.last().map_or(&[][..], Vec::as_slice), name, &[0]].concat()
+    }
+}
+
+/// Sends the live tree. A file that the receiver has costs one system call, which matters while the pods are stopped.
+struct SendingWalk<'a, 'b> {
+    pass: &'a mut MirrorPass<'b>,
+    settled: i64,
+    /// Of the entry that comes next.
+    name: Vec<u8>,
+}
+
+impl WalkObserver for SendingWalk<'_, '_> {
+    fn arrive(&mut self, path: &[Vec<u8>]) {
+        self.name.clear();
+        self.name.extend(path.last().into_iter().flatten());
+    }
+
+    fn can_recall_by_name(&self) -> bool {
+        self.pass.old.next != ArchiveRecord::End
+    }
+
+    fn recall(&mut self, found: &FileStatus, version: &ContentId) -> Option<ExtendedAttributes> {
+        // A manifest that cannot be read fails the pass when the entry is looked up again.
+        let old = self.pass.old.peek(&self.pass.paths.path_of(&self.name)).ok()??;
+
+        // A file with several names may get another number than before, and is then compared.
+        let kind = TreeEntryKind::File { size: found.size, fingerprint: Some(*version) };
+        if old.kind != kind || old.inode != 0 || found.changed.seconds >= self.settled {
+            return None;
+        }
+        self.pass.progress.n_seen += found.space();
+        Some(old.attributes.extended.clone())
+    }
+
+    fn visit(&mut self, record: ArchiveRecord, file: Option<&File>) -> io::Result<()> {
+        match (self.pass.list(record)?, file) {
+            (Some(wanted), Some(file)) => {
+                if wanted.is_settled && !self.pass.is_last {
+                    write_back(file)?;
+                }
+                self.pass.send_file(file, wanted)
+            }
+            // The file was recalled, so only its attributes differ, for example because its owner is mapped differently.
+            (Some(_), None) => self.pass.keep_blocks(),
+            (None, Some(file)) => file.metadata().map(|found| self.pass.progress.n_seen += space_of(&found)),
+            (None, None) => Ok(()),
+        }
     }
 }
 
@@ -235,13 +274,14 @@ struct ManifestReader {
     next: ArchiveRecord,
     /// Of the present entry.
     blocks: VecDeque<ContentId>,
+    is_damaged: bool,
 }
 
 impl ManifestReader {
     fn new(file: Option<File>) -> io::Result<ManifestReader> {
         let mut records = file.map(|file| RecordReader::new(BufReader::new(file), 0));
         let next = records.as_mut().map_or(Ok(ArchiveRecord::End), RecordReader::read)?;
-        Ok(ManifestReader { records, next, blocks: VecDeque::new() })
+        Ok(ManifestReader { records, next, blocks: VecDeque::new(), is_damaged: false })
     }
 
     fn take_if(&mut self, is_wanted: impl Fn(&ArchiveRecord) -> bool) -> io::Result<Option<ArchiveRecord>> {
@@ -253,18 +293,28 @@ impl ManifestReader {
         }
     }
 
-    /// Skips to the entry with this path, if there is one.
+    /// Skips to the entry with this path, if there is one, and leaves it to be found.
+    fn peek(&mut self, path: &[u8]) -> io::Result<Option<&TreeEntry>> {
+        if self.is_damaged {
+            return Err(malformed("the manifest of the last pass cannot be read"));
+        }
+
+        let is_reached = |record: &ArchiveRecord| matches!(record, ArchiveRecord::Entry(it) if it.name[..] >= *path);
+        while self.take_if(|record| !is_reached(record)).inspect_err(|_| self.is_damaged = true)?.is_some() {}
+        match &self.next {
+            ArchiveRecord::Entry(entry) if entry.name == path => Ok(Some(entry)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Makes the entry with this path the present one, if there is one.
     fn find(&mut self, path: &[u8]) -> io::Result<Option<TreeEntry>> {
         self.blocks.clear();
-        let is_later = |record: &ArchiveRecord| matches!(record, ArchiveRecord::Entry(it) if it.name[..] > *path);
-        while let Some(record) = self.take_if(|record| !is_later(record))? {
-            if let ArchiveRecord::Entry(entry) = record
-                && entry.name == path
-            {
-                return Ok(Some(entry));
-            }
+        let is_listed = self.peek(path)?.is_some();
+        match self.take_if(|_| is_listed)? {
+            Some(ArchiveRecord::Entry(entry)) => Ok(Some(entry)),
+            _ => Ok(None),
         }
-        Ok(None)
     }
 
     fn next_blocks(&mut self) -> io::Result<Option<ArchiveRecord>> {
@@ -300,26 +350,25 @@ impl ManifestReader {
 }
 
 struct MirrorPass<'a> {
-    link: &'a mut VolumeLink,
+    outbox: PassOutbox<'a>,
     progress: &'a mut MirrorProgress,
     is_last: bool,
     tagger: BlockTagger,
     old: ManifestReader,
     new: RecordWriter<BufWriter<File>>,
     paths: WalkPaths,
-    compressor: zstd::bulk::Compressor<'static>,
     sealed: Vec<u8>,
     reported: Instant,
 }
 
 impl MirrorPass<'_> {
     /// Sends a record of the tree, and says if its data is needed.
-    fn list(&mut self, record: &ArchiveRecord) -> io::Result<Option<WantedFile>> {
+    fn list(&mut self, record: ArchiveRecord) -> io::Result<Option<WantedFile>> {
         if !matches!(record, ArchiveRecord::Entry(_) | ArchiveRecord::Up) {
-            return refuse_note(record, self.is_last).map(|()| None);
+            return refuse_note(&record, self.is_last).map(|()| None);
         }
         let Some(listed @ TreeEntry { kind: TreeEntryKind::File { size, fingerprint }, .. }) =
-            self.paths.file_of(record)
+            self.paths.file_of(&record)
         else {
             return self.queue(record).map(|()| None);
         };
@@ -327,15 +376,21 @@ impl MirrorPass<'_> {
         let is_unchanged = fingerprint.is_some() && old.as_ref() == Some(&listed);
         self.new.write(&ArchiveRecord::Entry(listed))?;
         if is_unchanged {
-            while let Some(blocks) = self.old.next_blocks()? {
-                self.new.write(&blocks)?;
-            }
-            self.queue(&ArchiveRecord::Unchanged)?;
+            self.keep_blocks()?;
+            self.queue(ArchiveRecord::Unchanged)?;
         } else if old.is_some() {
-            self.queue(&FileStep::Patch.record(0..0, &[]))?;
+            self.queue(FileStep::Patch.record(0..0, &[]))?;
         }
         self.queue(record)?;
         Ok((!is_unchanged).then_some(WantedFile { size, is_patch: old.is_some(), is_settled: fingerprint.is_some() }))
+    }
+
+    /// Carries the blocks of the present file over to the new manifest.
+    fn keep_blocks(&mut self) -> io::Result<()> {
+        while let Some(blocks) = self.old.next_blocks()? {
+            self.new.write(&blocks)?;
+        }
+        Ok(())
     }
 
     fn send_file(&mut self, file: &File, WantedFile { size, is_patch, .. }: WantedFile) -> io::Result<()> {
@@ -367,7 +422,7 @@ impl MirrorPass<'_> {
     }
 
     fn send_hole(&mut self, range: Range<u64>, is_patch: bool) -> io::Result<()> {
-        if is_patch && !range.is_empty() { self.queue(&FileStep::Hole.record(range, &[])) } else { Ok(()) }
+        if is_patch && !range.is_empty() { self.queue(FileStep::Hole.record(range, &[])) } else { Ok(()) }
     }
 
     fn send_data(&mut self, offset: u64, bytes: &[u8], is_patch: bool) -> io::Result<()> {
@@ -386,21 +441,19 @@ impl MirrorPass<'_> {
         }
         self.new.write(&ArchiveRecord::Known(blocks))?;
         for run in changed {
-            let range = offset + run.start as u64..offset + run.end as u64;
             self.progress.n_sent += run.len() as u64;
-            let compressed = self.compressor.compress(&bytes[run])?;
-            self.queue(&FileStep::Data.record(range, &compressed))?;
+            self.outbox.push_data(offset + run.start as u64, &bytes[run])?;
         }
         self.progress.n_seen += bytes.len().next_multiple_of(4096) as u64;
-        self.queue(&FileStep::Verify.record(offset..offset + bytes.len() as u64, &crc32c::crc32c(bytes).to_le_bytes()))
+        self.queue(FileStep::Verify.record(offset..offset + bytes.len() as u64, &crc32c::crc32c(bytes).to_le_bytes()))
     }
 
-    fn queue(&mut self, record: &ArchiveRecord) -> io::Result<()> {
+    fn queue(&mut self, record: ArchiveRecord) -> io::Result<()> {
         if self.reported.elapsed() > PROGRESS_INTERVAL {
+            self.outbox.report(self.progress)?;
             self.reported = Instant::now();
-            self.link.send_document(&*self.progress)?;
         }
-        self.link.queue(record).map(drop)
+        self.outbox.push_record(record)
     }
 }
 

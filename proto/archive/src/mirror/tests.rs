@@ -129,6 +129,38 @@ fn settled_files_are_skipped_until_they_change_or_trade_places() {
 }
 
 #[test]
+fn a_skipped_file_keeps_its_blocks_and_its_attributes() {
+    let mut scene = MirrorScene::new();
+    let [first, second] = ["first", "second"].map(|name| scene.from.join(name));
+    for path in [&first, &second] {
+        fs::write(path, noise(1 << 20)).unwrap();
+        // Not every file system has these.
+        let _ = xattr::set(path, "user.tag", b"kept");
+    }
+    std::thread::sleep(Duration::from_millis(3100));
+    assert_eq!([scene.pass(), scene.pass(), scene.pass()], [2 << 20, 0, 0]);
+
+    File::options().write(true).open(&second).unwrap().write_all_at(b"row", 500_000).unwrap();
+    fs::set_permissions(&first, Permissions::from_mode(0o400)).unwrap();
+    assert_eq!(scene.pass(), 16 << 10);
+}
+
+#[test]
+fn a_new_file_arrives_with_its_holes_and_is_measured_once_without_them() {
+    let mut scene = MirrorScene::new();
+    let file = File::create(scene.from.join("sparse")).unwrap();
+    file.write_all_at(&noise(8192), 1 << 20).unwrap();
+    file.set_len(4 << 20).unwrap();
+    File::create(scene.from.join("only a hole")).unwrap().set_len(1 << 20).unwrap();
+    fs::hard_link(scene.from.join("sparse"), scene.from.join("the same")).unwrap();
+
+    assert_eq!(scene.pass(), 8192);
+    for root in [&scene.from, &scene.to] {
+        assert_eq!(space_of_tree(root, &|| Ok(())).unwrap(), DiskSpace { n_bytes: 8192, n_files: 3 });
+    }
+}
+
+#[test]
 #[ignore = "needs root"]
 fn a_damaged_copy_and_a_device_are_refused() {
     let mut scene = MirrorScene::new();
