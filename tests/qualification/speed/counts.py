@@ -152,13 +152,19 @@ class Pod(http.server.BaseHTTPRequestHandler):
 
 def gateway_in_all(context: Context, scratch: Path, n_requests: int) -> int:
     """From its start to its end, with requests in HTTP/1.1 for a route as an Ingress has it."""
-    action = {"route": "web", "backends": [{"backend": "web", "weight": 1}], "pod_timeouts": {"send": 60, "read": 60}}
+    action = {
+        "route": "web",
+        "log_owner": "counts",
+        "backends": [{"backend": "web", "weight": 1}],
+        "pod_timeouts": {"send": 60, "read": 60},
+    }
     routes = {
         "ports": {":8080": {"listeners": {"": [{"name": "plain"}]}}},
         "hosts": {"plain ": {"matches": [{"action": 0}], "actions": [action]}},
-        "backends": {"web": {"endpoints": ["127.0.0.1:9000"]}},
+        "backends": {"web": {"endpoints": ["127.0.0.1:9000"], "pod_names": {"127.0.0.1": "web-2kthmc765n-dx2lg"}}},
     }
-    command: list[str | Path] = [context.copepod, "gateway", scratch / "socket", scratch / "log", scratch / "spool"]
+    paths = [scratch / name for name in ("socket", "log", "spool", "request-logs")]
+    command: list[str | Path] = [context.copepod, "gateway", *paths]
     with (
         http.server.ThreadingHTTPServer(("127.0.0.1", 9000), Pod) as pod,
         counted(command, scratch, context.work / "gateway.log", from_start=True) as program,
