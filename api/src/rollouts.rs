@@ -57,9 +57,19 @@ pub const CANNOT_START: &str = "ReplacementCannotStart";
 /// ready as soon as it starts, even if it exits a millisecond later.
 pub fn min_uptime(template: &PodTemplateSpec) -> u32 {
     let stated = template.metadata.as_ref().and_then(|meta| meta.annotations.as_ref()?.get(MIN_UPTIME)?.parse().ok());
+    stated.unwrap_or(if has_probes(template) { 0 } else { MIN_UPTIME_SECONDS })
+}
+
+/// Returns whether a ready pod of a template has passed a probe in each container.
+pub fn has_probes(template: &PodTemplateSpec) -> bool {
     let has_probe = |container: &Container| container.readiness_probe.is_some() || container.startup_probe.is_some();
-    let has_probes = template.spec.iter().flat_map(|spec| &spec.containers).all(has_probe);
-    stated.unwrap_or(if has_probes { 0 } else { MIN_UPTIME_SECONDS })
+    template.spec.iter().flat_map(|spec| &spec.containers).all(has_probe)
+}
+
+/// Returns whether one pod that has reached its minimum uptime proves the template, so that a Deployment's rollout does not
+/// wait for each of the others. A longer time than the default says that every pod needs it.
+pub fn is_proven_by_one_pod(template: &PodTemplateSpec) -> bool {
+    min_uptime(template) <= MIN_UPTIME_SECONDS
 }
 
 /// Returns when containers have certainly run for `seconds`, or `None` if they already have.

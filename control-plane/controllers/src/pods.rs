@@ -30,7 +30,7 @@ pub fn available_at(pod: &Object, min_ready_seconds: i32, now: Timestamp) -> Opt
 }
 
 /// When the containers of a ready pod reach their `rollouts::min_uptime`; `None` if they have. Until then the pod is not
-/// reported as available, and no rollout deletes another pod for it. Nothing else waits for that.
+/// reported as available, and no rollout deletes another pod for it unless its template is proven. Nothing else waits.
 pub fn uptime_due(pod: &Object, min_uptime: u32, now: Timestamp) -> Option<Timestamp> {
     rollouts::uptime_due(pod.facts().running_since.filter(|_| is_ready(pod)), min_uptime, now)
 }

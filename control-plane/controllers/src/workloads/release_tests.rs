@@ -2,7 +2,7 @@
 
 use copepod_api::{
     resource::{ENDPOINT_SLICES, PODS},
-    rollouts::{AUTO_ROLLBACK, MAX_UNREADY, WATCH_SECONDS},
+    rollouts::{AUTO_ROLLBACK, MAX_UNREADY, MIN_UPTIME, WATCH_SECONDS},
 };
 use serde_json::{Value, json};
 
@@ -69,6 +69,15 @@ impl ControllerFixture {
         });
     }
 
+    fn n_pods_of(&self, image: &str) -> usize {
+        self.view.objects(&PODS, None).filter(|pod| pod.value()["spec"]["containers"][0]["image"] == image).count()
+    }
+
+    fn n_ready_endpoints(&self) -> usize {
+        let slice = self.view.objects(&ENDPOINT_SLICES, None).next().unwrap().value();
+        slice["endpoints"].as_array().unwrap().iter().filter(|it| it["conditions"]["ready"] == true).count()
+    }
+
     fn progress(&self) -> String {
         let status = self.value(&self.key(WEB))["status"].take();
         let condition = status["conditions"].as_array().unwrap().iter().find(|it| it["type"] == "Progressing").unwrap();
@@ -85,6 +94,86 @@ fn guarded(words: &str) -> ControllerFixture {
     world.release(WEB, "timed:1");
     world.pass(6);
     world
+}
+
+/// Starts a release that replaces one pod at a time, as that of a Compose service does.
+fn rolling(replicas: usize, change: impl FnOnce(&mut Value)) -> ControllerFixture {
+    let mut world = guarded(&replicas.to_string());
+    world.edit(WEB, |web| {
+        web["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
+        web["spec"]["template"]["spec"]["containers"][0]["image"] = json!("timed:2");
+        change(&mut web["spec"]);
+    });
+    world.bounds("web", replicas, replicas + 1);
+    world.run_until_stable();
+    world
+}
+
+#[test]
+fn any_number_of_replicas_waits_for_the_first_pod_and_for_the_last() {
+    for replicas in [2, 3, 8] {
+        let mut world = rolling(replicas, |_| ());
+        world.pass(5);
+        assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [replicas, 1]);
+
+        world.pass(1);
+        assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [0, replicas]);
+        assert_eq!(world.n_ready_endpoints(), 1, "nothing shows that the others listen yet");
+        assert!(!world.value(&world.key(WEB))["status"].to_string().contains("MinimumReplicasUnavailable"));
+
+        world.pass(5);
+        assert!(world.progress().starts_with("ReplicaSetUpdated"), "{}", world.progress());
+        world.pass(1);
+        assert!(world.progress().starts_with("NewReplicaSetAvailable"), "{}", world.progress());
+        assert_eq!(world.n_ready_endpoints(), replicas);
+    }
+}
+
+#[test]
+fn a_site_keeps_all_its_endpoints_while_young_pods_replace_old_ones() {
+    let mut world = rolling(4, |spec| {
+        spec["template"]["metadata"]["annotations"] = json!({MIN_UPTIME: "5"});
+        spec["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
+    });
+    for second in 0..=6 {
+        assert_eq!(world.n_ready_endpoints(), 4, "after {second} s");
+        assert_eq!(world.n_pods_of("timed:1"), if second < 6 { 4 } else { 0 }, "after {second} s");
+        world.pass(1);
+    }
+}
+
+#[test]
+fn a_stated_wait_applies_to_each_pod() {
+    let changes: [fn(&mut Value); 2] = [
+        |spec| spec["minReadySeconds"] = json!(7),
+        |spec| spec["template"]["metadata"]["annotations"] = json!({MIN_UPTIME: "6"}),
+    ];
+    for change in changes {
+        let mut world = rolling(4, change);
+        world.pass(10);
+        assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [3, 2]);
+    }
+}
+
+#[test]
+fn a_pod_that_has_restarted_proves_nothing_for_the_others() {
+    let mut world = rolling(4, |_| ());
+    world.edit(WEB, |web| web["metadata"]["annotations"] = json!({}));
+    world.crash("timed:2", "Error");
+    world.pass(10);
+    assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [3, 2]);
+}
+
+#[test]
+fn a_rollback_keeps_the_young_pods_that_have_replaced_old_ones() {
+    let mut world = rolling(4, |_| ());
+    world.pass(7);
+
+    world.bounds("web", 3, 5);
+    world.crash("timed:2", "Error");
+    assert!(world.progress().contains("Rolled back"), "{}", world.progress());
+    world.pass(12);
+    assert_eq!(world.summary_of("pods"), "4 × pod of timed:1");
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Pods that get no traffic while a service has better ones.
 //!
 //! A pod of a Deployment with automatic rollback waits for its minimum uptime, so that a release that exits at once costs
-//! no request. The name of a Compose service leads to pods that are not healthy only while there are no others.
+//! no request. If it has passed probes, it is enough that one pod of its ReplicaSet has lasted, because the rollout then
+//! removes old pods for it. The name of a Compose service leads to pods that are not healthy only while there are no others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use copepod_api::{
     Meta, Object, Timestamp,
@@ -20,45 +21,69 @@ pub struct EndpointProbation<'a> {
     now: Timestamp,
     is_of_compose: bool,
     /// By the name of the ReplicaSet.
-    min_uptimes: BTreeMap<&'a str, u32>,
-    /// By uid.
-    doubtful: BTreeSet<&'a str>,
+    sets: BTreeMap<&'a str, SetProbation>,
+    /// By uid, each with the ReplicaSet that can end its probation early.
+    doubtful: BTreeMap<&'a str, Option<&'a str>>,
     has_better: bool,
     pub next_change: Option<Timestamp>,
 }
 
+#[derive(Default)]
+struct SetProbation {
+    min_uptime: u32,
+    may_end_early: bool,
+    has_lasting_pod: bool,
+}
+
 impl<'a> EndpointProbation<'a> {
     pub fn new(view: &'a View, service: &Meta, now: Timestamp) -> EndpointProbation<'a> {
-        let (is_of_compose, (min_uptimes, doubtful)) = (service.labels.contains_key(PROJECT_LABEL), Default::default());
-        EndpointProbation { view, now, is_of_compose, min_uptimes, doubtful, has_better: false, next_change: None }
+        let is_of_compose = service.labels.contains_key(PROJECT_LABEL);
+        let (sets, doubtful) = Default::default();
+        EndpointProbation { view, now, is_of_compose, sets, doubtful, has_better: false, next_change: None }
     }
 
     pub fn add(&mut self, pod: &'a Object, endpoint: &Endpoint) {
         let conditions = endpoint.conditions.as_ref();
         let serves = conditions.is_some_and(|it| it.serving == Some(true) && it.terminating != Some(true));
-        let due = pods::uptime_due(pod, self.min_uptime(pod), self.now);
+
+        let owner = pod.meta.controller().filter(|owner| owner.kind == "ReplicaSet").map_or("", |owner| &*owner.name);
+        let set = self.sets.entry(owner).or_insert_with(|| SetProbation::of(self.view, pod.key.namespace(), owner));
+        let due = pods::uptime_due(pod, set.min_uptime, self.now);
+        set.has_lasting_pod |= serves && due.is_none();
+
         self.next_change = [self.next_change, due].into_iter().flatten().min();
         self.has_better |= serves && due.is_none();
         if due.is_some() || self.is_of_compose && !serves {
-            self.doubtful.insert(&pod.meta.uid);
+            let may_end_early = set.may_end_early && serves && pod.facts().restarts == 0;
+            self.doubtful.insert(&pod.meta.uid, may_end_early.then_some(owner));
         }
-    }
-
-    fn min_uptime(&mut self, pod: &'a Object) -> u32 {
-        let Some(owner) = pod.meta.controller().filter(|owner| owner.kind == "ReplicaSet") else { return 0 };
-        *self.min_uptimes.entry(&owner.name).or_insert_with(|| {
-            let set = self.view.get::<ReplicaSet>(pod.key.namespace(), &owner.name);
-            let set = set.filter(|set| set.meta().annotations.get(AUTO_ROLLBACK) == Some("true"));
-            set.and_then(|set| set.spec.as_ref()?.template.as_ref().map(rollouts::min_uptime)).unwrap_or(0)
-        })
     }
 
     /// `endpoints` are by the uid of their pod, and all were added.
     pub fn withhold(&self, endpoints: &mut BTreeMap<String, Endpoint>) {
-        for uid in self.doubtful.iter().filter(|_| self.has_better) {
+        for (uid, set) in self.doubtful.iter().filter(|_| self.has_better) {
+            if set.and_then(|name| self.sets.get(name)).is_some_and(|set| set.has_lasting_pod) {
+                continue;
+            }
             if let Some(conditions) = endpoints.get_mut(*uid).and_then(|endpoint| endpoint.conditions.as_mut()) {
                 conditions.ready = Some(false);
             }
+        }
+    }
+}
+
+impl SetProbation {
+    fn of(view: &View, namespace: &str, name: &str) -> SetProbation {
+        let set = view.get::<ReplicaSet>(namespace, name);
+        let set = set.filter(|set| set.meta().annotations.get(AUTO_ROLLBACK) == Some("true"));
+        let Some(template) = set.as_ref().and_then(|set| set.spec.as_ref()?.template.as_ref()) else {
+            return SetProbation::default();
+        };
+
+        SetProbation {
+            min_uptime: rollouts::min_uptime(template),
+            may_end_early: rollouts::has_probes(template) && rollouts::is_proven_by_one_pod(template),
+            has_lasting_pod: false,
         }
     }
 }

@@ -3,6 +3,7 @@
 mod pod_faults;
 mod rollback;
 pub mod stop_first;
+mod young_pods;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -16,6 +17,7 @@ use copepod_releases::pod_template;
 use copepod_store::View;
 use serde_json::{Value, json};
 
+use self::young_pods::YoungPods;
 use super::{
     revision,
     rolling_update::{self, RollingUpdateLimits},
@@ -30,6 +32,7 @@ pub struct ReplicaSetDraft {
     pub replicas: i32,
     pub annotations: BTreeMap<String, String>,
     min_ready_seconds: i32,
+    young: YoungPods,
     /// The object to create, without replicas and annotations.
     draft: Value,
     doomed: bool,
@@ -59,6 +62,7 @@ impl ReplicaSetDraft {
             replicas: spec.and_then(|spec| spec.replicas).unwrap_or(1).max(0),
             annotations: live.meta().annotations.to_map(),
             min_ready_seconds: spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0),
+            young: YoungPods::default(),
             live: Some(live.clone()),
             draft: Value::Null,
             doomed: false,
@@ -101,6 +105,16 @@ impl ReplicaSetDraft {
         self.available().min(self.replicas)
     }
 
+    /// How many of its pods can take the place of others: the available ones, and the young ones of a proven template.
+    pub fn reliable(&self) -> i32 {
+        if self.young.is_proven { self.available().max(self.young.n_steady) } else { self.available() }
+    }
+
+    /// The same at its drafted size.
+    fn lasting_reliable(&self) -> i32 {
+        self.reliable().min(self.replicas)
+    }
+
     /// How many of its pods serve requests, available or not yet. When a clock is set back, ready pods wait for their
     /// `minReadySeconds` once more, and must not count as broken.
     fn serving(&self) -> i32 {
@@ -118,12 +132,13 @@ impl ReplicaSetDraft {
 
 impl<'a> DeploymentRollout<'a> {
     pub fn read(
-        _view: &View,
+        view: &View,
         deployment: &'a TypedObject<Deployment>,
         own: &[TypedObject<ReplicaSet>],
     ) -> DeploymentRollout<'a> {
         let spec = deployment.spec.clone().unwrap_or_default();
-        let mut sets: Vec<ReplicaSetDraft> = own.iter().map(ReplicaSetDraft::read).collect();
+        let read = |set| ReplicaSetDraft { young: YoungPods::of(view, set), ..ReplicaSetDraft::read(set) };
+        let mut sets: Vec<ReplicaSetDraft> = own.iter().map(read).collect();
         sets.sort_by_cached_key(|set| (set.created(), set.name.clone()));
         let new = sets.iter().position(|set| {
             let template =
@@ -258,6 +273,7 @@ impl<'a> DeploymentRollout<'a> {
             replicas: 0,
             annotations: BTreeMap::new(),
             min_ready_seconds: 0,
+            young: YoungPods::default(),
             draft,
             doomed: false,
         }
@@ -290,10 +306,10 @@ impl<'a> DeploymentRollout<'a> {
         }
     }
 
-    /// Removes as many old pods as the available new ones allow; those that do not serve go first.
+    /// Removes as many old pods as the reliable new ones allow; those that do not serve go first.
     pub fn scale_down_old_sets(&mut self) {
         let Some(new) = self.new else { return };
-        let new_unavailable = self.sets[new].replicas - self.sets[new].lasting();
+        let new_unavailable = self.sets[new].replicas - self.sets[new].lasting_reliable();
         let mut spare = self.total() - self.sizes.min_available() - new_unavailable;
         for old in self.old() {
             let unhealthy = self.sets[old].replicas - self.sets[old].serving();
@@ -304,7 +320,7 @@ impl<'a> DeploymentRollout<'a> {
         if spare <= 0 {
             return;
         }
-        let available = self.sum(ReplicaSetDraft::lasting);
+        let available = self.sum(ReplicaSetDraft::lasting_reliable);
         let mut spare = (available - self.sizes.min_available()).min(spare);
         for old in self.old() {
             let gone = self.sets[old].replicas.min(spare).max(0);

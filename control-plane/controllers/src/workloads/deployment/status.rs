@@ -31,7 +31,7 @@ pub fn write(plan: &mut Plan, user: &User, rollout: &DeploymentRollout<'_>, hold
     let mut status = count(rollout, &known);
     let mut conditions = Conditions { list: known.conditions.clone().unwrap_or_default(), now };
 
-    let enough = status.available_replicas.unwrap_or(0) >= rollout.sizes.min_available();
+    let enough = rollout.sum(ReplicaSetDraft::reliable) >= rollout.sizes.min_available();
     if enough {
         conditions.set(AVAILABLE, "True", "MinimumReplicasAvailable", "Deployment has minimum availability.");
     } else {

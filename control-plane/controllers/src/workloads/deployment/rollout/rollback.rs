@@ -109,8 +109,11 @@ impl DeploymentRollout<'_> {
         }
         (self.failed, self.new) = (self.new, Some(fallback));
         if let Some(failed) = self.failed.filter(|_| !self.is_paused()) {
-            // Its pods that still work are replaced one by one. The others make room at once.
-            self.resize(failed, self.sets[failed].lasting());
+            // Its pods that still work are replaced one by one. The others make room at once, except for young ones
+            // that have already replaced old pods.
+            let n_missing = self.sizes.min_available() - self.sets[fallback].lasting_reliable();
+            let set = &self.sets[failed];
+            self.resize(failed, set.lasting().max(set.young.n_steady.min(n_missing).min(set.replicas)));
         }
         if let Some(message) = self.rollback_message() {
             plan.because(format!("{message} Apply a fix, or try again with `copepod rollout restart`."));
