@@ -12,6 +12,8 @@ pub mod published_ports;
 pub mod tasks;
 pub mod tracked_files;
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Container, Pod};
 use serde_json::Value;
 
@@ -103,10 +105,10 @@ pub fn pod_template(workload: &Value) -> &Value {
     spec.get("template").unwrap_or(&spec["jobTemplate"]["spec"]["template"])
 }
 
-/// Returns whether the value of a key in a Secret is written out in a Compose file.
-pub fn is_literal(secret: &Value, key: &str) -> bool {
+/// Returns the keys of a Secret whose values are written out in a Compose file.
+pub fn literal_keys(secret: &Value) -> BTreeSet<&str> {
     let keys = secret["metadata"]["annotations"][LITERALS_ANNOTATION].as_str();
-    keys.is_some_and(|keys| keys.split(',').any(|literal| literal == key))
+    keys.unwrap_or_default().split_terminator(',').collect()
 }
 
 /// Returns the services that a pod or pod template depends on, each with its condition.

@@ -6,7 +6,10 @@
 //! The beginning of a value is not searched for. Whoever can make a program log a text could then find out the value
 //! letter by letter. Callers therefore mask a text before they truncate it.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -61,7 +64,7 @@ impl MaskedValue {
         }
 
         let literals = secret.metadata.annotations.as_ref().and_then(|all| all.get(LITERALS_ANNOTATION));
-        let is_literal = |key: &str| literals.is_some_and(|keys| keys.split(',').any(|literal| literal == key));
+        let literals: BTreeSet<&str> = literals.iter().flat_map(|keys| keys.split(',')).collect();
         // The other entries of a token are the name of its namespace and the cluster's certificate.
         let is_token = secret.type_.as_deref() == Some("kubernetes.io/service-account-token");
 
@@ -69,7 +72,10 @@ impl MaskedValue {
         let written = secret.string_data.iter().flatten().map(|(key, value)| (key, value.as_bytes()));
         let entries = stored.chain(written).filter(|(key, _)| !is_token || *key == "token");
         entries
-            .map(|(key, bytes)| MaskedValue { is_literal: is_literal(key), ..MaskedValue::new(key, bytes) })
+            .map(|(key, bytes)| MaskedValue {
+                is_literal: literals.contains(key.as_str()),
+                ..MaskedValue::new(key, bytes)
+            })
             .collect()
     }
 

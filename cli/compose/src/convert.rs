@@ -8,6 +8,7 @@ mod container;
 pub mod container_values;
 mod cron;
 mod dependencies;
+mod env_files;
 mod environment;
 mod files;
 mod gpus;
@@ -108,6 +109,7 @@ struct Project<'a> {
     replaced: BTreeSet<String>,
     /// The services whose Job is replaced even if its values stay in its spec.
     changed_jobs: BTreeSet<String>,
+    env_files: env_files::EnvFileReader,
     steps: ComposeSteps,
 }
 
@@ -166,6 +168,7 @@ fn convert_once(
         host_port_scopes: BTreeMap::new(),
         replaced,
         changed_jobs,
+        env_files: env_files::EnvFileReader::default(),
         steps,
     };
     project.binds = binds::all(&project);

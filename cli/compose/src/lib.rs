@@ -27,7 +27,7 @@ pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::container_values::{ContainerValue, container_values};
 pub use convert::service_variables::{
-    ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_variables,
+    ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_names, service_variables,
 };
 pub use load::{
     budget::check_variable_size,

@@ -102,6 +102,33 @@ fn converted_in(live: &[Value], text: &str) -> Value {
     }
 }
 
+#[test]
+fn a_shared_env_file_has_the_values_of_each_service() {
+    let all = converted(
+        "services:
+  a: {image: web, env_file: [app.env], environment: {NAME: one}}
+  b: {image: web, env_file: [app.env], environment: {NAME: two}}
+  c: {image: web, env_file: [eu.env, app.env], environment: {NAME: two}}
+  d: {image: web, env_file: [us.env, app.env], environment: {NAME: two}}
+  e: {image: web, env_file: [us.env, {path: app.env, format: raw}], environment: {NAME: two}}
+== app.env
+URL=${NAME}.${ZONE:-test}
+== eu.env
+ZONE=eu
+== us.env
+ZONE=us",
+    );
+
+    let url = |service: &str| {
+        let encoded = all[format!("Secret/shop-{service}-env")]["data"]["URL"].as_str().unwrap();
+        String::from_utf8(BASE64_STANDARD.decode(encoded).unwrap()).unwrap()
+    };
+    assert_eq!(
+        ["a", "b", "c", "d", "e"].map(url),
+        ["one.test", "two.test", "two.eu", "two.us", "${NAME}.${ZONE:-test}"]
+    );
+}
+
 fn build_summary(build: &ComposeBuild) -> Value {
     let recipe = &build.recipe;
     json!({

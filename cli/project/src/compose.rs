@@ -13,7 +13,8 @@ use copepod_api::{
     compose::{PROJECT_LABEL, pod_template},
 };
 use copepod_compose::{
-    ComposeHost, ComposeProject, ConvertedProject, MetadataByImage, VariablesByService, service_variables,
+    ComposeHost, ComposeMessage, ComposeProject, ConvertedProject, MetadataByImage, VariablesByService, service_names,
+    service_variables,
 };
 use serde_json::Value;
 
@@ -77,6 +78,9 @@ pub struct ConversionSettings<'a> {
     /// Only the names of the objects are needed.
     pub is_lenient: bool,
 }
+
+/// Reads the services of a project without converting it.
+type ServiceReader<T> = fn(&ComposeProject, &dyn ComposeHost) -> Result<T, ComposeMessage>;
 
 impl ProjectInput {
     /// Returns the project that a command line describes, and that reads its other files from `machine`.
@@ -183,7 +187,7 @@ impl ProjectInput {
         let Some(source) = &self.stored.recording else { return };
         if source.directory == self.recording.directory || self.shares_services(&self.stored) {
             let released = ProjectInput::of_recording(source.clone(), StoredProject::default());
-            self.prunable_services = released.services(&self.stored).into_keys().collect();
+            self.prunable_services = released.of_all_profiles(&self.stored, service_names);
         }
     }
 
@@ -203,8 +207,8 @@ impl ProjectInput {
     }
 
     pub(crate) fn shares_services(&self, other: &StoredProject) -> bool {
-        let released = released_services(other, false);
-        self.services(other).keys().any(|service| released.contains_key(service))
+        let released = of_release(other, false, service_names);
+        !self.of_all_profiles(other, service_names).is_disjoint(&released)
     }
 
     pub(crate) fn machine(&self) -> &dyn ComposeHost {
@@ -301,19 +305,27 @@ impl ProjectInput {
 
     /// Returns the services of all profiles, or none if the Compose files cannot be read.
     fn services(&self, stored: &StoredProject) -> VariablesByService {
+        self.of_all_profiles(stored, service_variables)
+    }
+
+    fn of_all_profiles<T: Default>(&self, stored: &StoredProject, read: ServiceReader<T>) -> T {
         let all_profiles = ["*".to_owned()];
         let project = ComposeProject { profiles: &all_profiles, ..self.recording.described() };
         let host = ProjectHost::new(self.machine(), stored, &self.recording, HostPurpose::Names);
-        service_variables(&project, &host).unwrap_or_default()
+        read(&project, &host).unwrap_or_default()
     }
 }
 
 /// Returns the variables of the live release's services. If its source is missing or unreadable, there are none, and
 /// the services are judged by their Secrets.
 pub(crate) fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
-    let Some(source) = &stored.recording else { return VariablesByService::new() };
+    of_release(stored, builds, service_variables)
+}
+
+fn of_release<T: Default>(stored: &StoredProject, builds: bool, read: ServiceReader<T>) -> T {
+    let Some(source) = &stored.recording else { return T::default() };
     let host = ProjectHost::new(source, stored, source, HostPurpose::Replay(&stored.released_variables));
-    service_variables(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()
+    read(&ComposeProject { builds, ..source.described() }, &host).unwrap_or_default()
 }
 
 /// Adds the remembered inputs and the warnings about ignored values to the last error, because they may be its cause.

@@ -14,6 +14,7 @@ pub mod variables;
 mod warnings;
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     path::Path,
@@ -143,6 +144,22 @@ impl DeployPlan {
 }
 
 pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFacts) -> Decided<DeployPlan> {
+    plan_from(intent, checkout, facts, &mut None)
+}
+
+/// Returns `plan` as a decision that keeps its conversion while its questions are answered, because that is most of the
+/// work for a large project. Each call must have the facts of the previous one.
+pub fn resumable(intent: &DeployIntent, checkout: &ProjectCheckout) -> impl Fn(&ProjectFacts) -> Decided<DeployPlan> {
+    let unfinished = RefCell::new(None);
+    move |facts| plan_from(intent, checkout, facts, &mut unfinished.borrow_mut())
+}
+
+fn plan_from(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+    unfinished: &mut Option<ComposeConverter>,
+) -> Decided<DeployPlan> {
     let mut plan = DeployPlan { manifests: checkout.manifests.clone(), ..DeployPlan::default() };
     manifest::sort(&mut plan.manifests);
     plan.request = base_request(intent, checkout)?;
@@ -161,7 +178,7 @@ pub fn plan(intent: &DeployIntent, checkout: &ProjectCheckout, facts: &ProjectFa
     let mut order = if checkout.compose.is_empty() {
         plan_manifests(intent, checkout, facts, &mut plan, &|order| drop(ask_git(order)))?
     } else {
-        plan_compose(intent, checkout, facts, &mut plan, &|order| drop(ask_git(order)))?
+        plan_compose(intent, checkout, facts, unfinished, &mut plan, &|order| drop(ask_git(order)))?
     };
 
     let home = manifest::only_namespace(&plan.manifests);
@@ -292,18 +309,22 @@ fn plan_compose(
     intent: &DeployIntent,
     checkout: &ProjectCheckout,
     facts: &ProjectFacts,
+    unfinished: &mut Option<ComposeConverter>,
     plan: &mut DeployPlan,
     ask_early: &dyn Fn(Option<&ReleaseOrder>),
 ) -> Decided<Option<ReleaseOrder>> {
-    let mut converter = ComposeConverter::read(intent, checkout, facts)?;
-    converter.prepare(facts)?;
-    let (mut order, of_images) = converter.order().unzip();
+    let converter = match unfinished {
+        Some(converter) => converter,
+        None => unfinished.insert(ComposeConverter::read(intent, checkout, facts)?.prepare(facts)?),
+    };
+    let (mut order, of_images) = converter.order.clone().unzip();
 
     ask_early(order.as_ref());
     review_commit(intent, &converter.projects, facts, plan)?;
-    let (conversion, images) = converter.convert_with_images(order.as_ref(), &plan.manifests, facts)?;
+    converter.convert_with_images(&plan.manifests, facts)?;
+    let ComposeConverter { projects, live, hidden, notices, conversion, images, .. } =
+        unfinished.take().unwrap_or_default();
     let ComposeConversion { objects, warnings, mut steps, variables, mut recordings } = conversion;
-    let ComposeConverter { projects, live, hidden, notices, .. } = converter;
 
     plan.notices = notices;
     plan.notices.extend(steps.newly_isolated.iter().filter(|_| !intent.is_for_names_only).map(isolation_notice));

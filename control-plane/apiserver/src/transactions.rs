@@ -182,7 +182,7 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     };
     warn_of_foreign_writes(&mut results, foreign);
     results.extend(kept.iter().map(|key| ApplyResult::new(key, AppliedChange::Kept)));
-    let loss_warnings = match loss_warnings {
+    let loss_warnings = match loss_warnings.filter(|_| results.iter().any(ApplyResult::is_change)) {
         Some(warnings) => warnings.collect().await,
         None => Vec::new(),
     };

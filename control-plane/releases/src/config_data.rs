@@ -18,3 +18,9 @@ pub fn entries<'a>(resource: &Resource, object: &'a Value) -> BTreeMap<&'a str, 
     }
     entries
 }
+
+/// Returns whether two objects have the same `entries`. Most state them in the same form, which is quicker to compare.
+pub fn has_same_entries(resource: &Resource, one: &Value, other: &Value) -> bool {
+    ["data", "stringData", "binaryData"].iter().all(|field| one.get(field) == other.get(field))
+        || entries(resource, one) == entries(resource, other)
+}

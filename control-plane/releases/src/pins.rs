@@ -69,6 +69,8 @@ pub(crate) fn pin_members(
     let all = tagged_members(view, namespace, members);
     let recorded = RecordedPins::of(view, namespace, members.iter().map(|(_, manifest)| manifest));
 
+    let kept = |it: &TaggedContainer| it.kept_digest(view, history).or_else(|| recorded.digest_of(view, it));
+    let mut of_siblings: BTreeMap<&str, Option<String>> = BTreeMap::new();
     for (member, containers) in members.iter_mut().zip(&all) {
         for container in containers {
             if container.is_immutable(view) {
@@ -80,11 +82,10 @@ pub(crate) fn pin_members(
 
             // A new workload runs the same code as the others with its tag. The records on PVCs apply only if the live
             // release supplies no digest, as after `copepod delete`.
-            let siblings = all.iter().flatten().filter(|other| other.complete_name == container.complete_name);
-            let mut candidates = [container].into_iter().chain(siblings);
-            let kept =
-                || candidates.find_map(|it| it.kept_digest(view, history).or_else(|| recorded.digest_of(view, it)));
-            if let Some(digest) = resolved.get(&container.complete_name).cloned().or_else(kept) {
+            let name = container.complete_name.as_str();
+            let search = || all.iter().flatten().filter(|other| other.complete_name == name).find_map(kept);
+            let own = resolved.get(name).cloned().or_else(|| kept(container));
+            if let Some(digest) = own.or_else(|| of_siblings.entry(name).or_insert_with(search).clone()) {
                 container.pin(view, &digest, member);
             }
         }

@@ -24,7 +24,10 @@ use copepod_store::View;
 use serde_json::Value;
 
 use self::{changed_keys::ChangedKeys, reverted::RevertedReleases};
-use crate::{config_data::entries, snapshot};
+use crate::{
+    config_data::{entries, has_same_entries},
+    snapshot,
+};
 
 /// Why a workload restarts.
 pub struct ConfigRestart {
@@ -265,7 +268,7 @@ fn edited_configuration(
     let mut edited = BTreeMap::new();
     for (member, released) in live.spec.objects.iter().zip(manifests) {
         let key = member.key(namespace);
-        let differs = |other: &Value| entries(&key.resource, other) != entries(&key.resource, &released);
+        let differs = |other: &Value| !has_same_entries(&key.resource, other, &released);
         if stated.get(&key).copied().is_some_and(differs) && view.object(&key).is_some_and(|it| differs(&it.to_value()))
         {
             edited.insert(key, released);

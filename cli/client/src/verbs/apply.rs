@@ -139,7 +139,7 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
 
 /// Obtains consent for an apply whose namespace is yet to be created. The apply itself reports any other problem.
 async fn review_first_apply(client: &Client, intent: &DeployIntent, checkout: &ProjectCheckout) -> CliResult {
-    let Ok(plan) = gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await else { return Ok(()) };
+    let Ok(plan) = gather::decide(client, plan::resumable(intent, checkout)).await else { return Ok(()) };
     seed::SeedPlan::of(client, &plan.manifests, &plan.steps.seeds, intent).await?;
     if client.limits().await?.is_none() {
         return Ok(());
@@ -244,7 +244,7 @@ async fn send_and_wait(
 
 /// Plans the apply. The intent keeps what the first plan has found, so that a later one notices what came in between.
 async fn decide(client: &Client, intent: &mut DeployIntent, checkout: &ProjectCheckout) -> CliResult<DeployPlan> {
-    let plan = gather::decide(client, |facts| plan::plan(intent, checkout, facts)).await?;
+    let plan = gather::decide(client, plan::resumable(intent, checkout)).await?;
     intent.start.clone_from(&plan.start);
     Ok(plan)
 }

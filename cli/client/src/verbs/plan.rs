@@ -79,7 +79,7 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
     if !checkout.compose.is_empty() {
         intent.deployer = deploy::deployer(client).await?;
     }
-    let mut planned = gather::decide(client, |facts| copepod_project::plan::plan(&intent, &checkout, facts)).await?;
+    let mut planned = gather::decide(client, copepod_project::plan::resumable(&intent, &checkout)).await?;
     planned.repeated_warnings.clear();
     deploy::warn(&planned);
     deploy::print_local_inputs(&planned.variables);
@@ -96,7 +96,10 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         Some((transactions, checked)) => {
             let kinds = transactions.kinds().await;
             print_warnings(&checked.results, &kinds);
-            let forecast = transactions.forecast(&checked).await?.map(|forecast| with_results(forecast, &checked));
+            let mut forecast = Ok(ForecastReply { settled: true, ..ForecastReply::default() });
+            if checked.results.iter().any(ApplyResult::is_change) {
+                forecast = transactions.forecast(&checked).await?.map(|forecast| with_results(forecast, &checked));
+            }
             let forecast = forecast.unwrap_or_else(|status| {
                 eprintln!("warning: indirect changes, such as pods, are not shown: {}", status.message());
                 direct_changes(checked)

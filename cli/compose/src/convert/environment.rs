@@ -3,34 +3,13 @@
 //! All values go into a Secret, because the role `view` can read the pod's spec. A running pod that has the literals of
 //! the Compose file in its spec keeps them there until it is replaced for another reason.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{compose::SERVICE_LABEL, json::text_at, validation::names};
 use serde_json::{Value, json};
 
 use super::{Pod, Project, container_values::container_values, dns_label, list, push, replacement, secret_values};
-use crate::{
-    Checked, ComposeHost, ComposeMessage, EnvFileUse, env_file_entries,
-    load::{
-        budget::{ExpansionBudget, check_variable_size},
-        read_named,
-        variables::DotEnv,
-    },
-    tree::YamlNode,
-};
-
-/// One `env_file` or `label_file` of a service.
-pub(super) struct ServiceEnvFile {
-    pub path: PathBuf,
-    pub values: BTreeMap<String, String>,
-    /// The variables from outside the service's files that its values refer to.
-    pub references: BTreeMap<String, Option<String>>,
-    warnings: Vec<ComposeMessage>,
-}
+use crate::{Checked, load::budget::check_variable_size, tree::YamlNode};
 
 pub(super) fn add(project: &mut Project, pod: &mut Pod, service: &YamlNode) -> Checked {
     let mut hidden = from_files(project, service, "env_file")?;
@@ -149,54 +128,11 @@ pub(super) fn annotate(project: &mut Project, metadata: &mut Value, labels: &[Ya
 
 fn from_files(project: &mut Project, service: &YamlNode, key: &str) -> Checked<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for file in read_files(service, key, project.host)? {
-        all.extend(file.values);
-        project.warnings.extend(file.warnings);
+    for file in project.env_files.read(service, key, project.host)? {
+        all.append(&mut file.values.clone());
+        project.warnings.extend(file.warnings.iter().cloned());
     }
     Ok(all)
-}
-
-pub(super) fn read_files(service: &YamlNode, key: &str, host: &dyn ComposeHost) -> Checked<Vec<ServiceEnvFile>> {
-    let usage = (key == "env_file").then_some(EnvFileUse::Service);
-    let mut earlier = BTreeMap::new();
-    let mut budget = ExpansionBudget::default();
-
-    let mut files = Vec::new();
-    for item in service.items(key)? {
-        let name = item.short_or("path")?.text()?;
-        let path = item.resolve(name, host)?;
-        let text = read_named(item, &path, item.flag("required", true)?, usage, host)?;
-        let stored = if usage.is_some() { host.stored_variables(&path) } else { BTreeMap::new() };
-
-        let file = DotEnv { name, text: &text, is_raw: item.choice("format", &["raw"])?.is_some() };
-        let references = RefCell::new(BTreeMap::new());
-        let mut all = earlier.clone();
-        let warnings = file.read_into(&mut all, &|name| {
-            let value = item.file.variable(name, host).or_else(|| written_value(service, name));
-            let value = stored.get(name).cloned().or(value);
-            references.borrow_mut().insert(name.to_owned(), value.clone());
-            value
-        })?;
-
-        let mut references = references.into_inner();
-        references.retain(|name, value| value.is_some() || !all.contains_key(name));
-
-        let own: BTreeMap<String, String> = env_file_entries(&text).into_iter().collect();
-        let mut values = all;
-        values.retain(|name, value| own.contains_key(name) || earlier.get(name) != Some(&*value));
-        values.extend(stored);
-        let n_bytes = text.len().max(values.values().map(String::len).sum());
-        budget.charge(n_bytes).map_err(|why| item.message(why))?;
-
-        earlier.extend(values.clone());
-        files.push(ServiceEnvFile { path, values, references, warnings });
-    }
-    Ok(files)
-}
-
-fn written_value(service: &YamlNode, name: &str) -> Option<String> {
-    let variable = service.peek("environment")?.peek(name).filter(|variable| !variable.is_null())?;
-    variable.text().ok().map(str::to_owned)
 }
 
 /// Keeps nodes from reading `$(NAME)` and `$$` in commands and variables.

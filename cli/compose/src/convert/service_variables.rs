@@ -6,9 +6,10 @@ use std::{
     path::Path,
 };
 
-use serde_json::json;
-
-use super::{dns_label, enabled_services, environment};
+use super::{
+    dns_label, enabled_services,
+    env_files::{EnvFileReader, ServiceEnvFile},
+};
 use crate::{
     Checked, ComposeHost, ComposeMessage, ComposeProject, EnvFileUse, env_file_entries, load, read_env_file,
     tree::YamlNode, with_slashes,
@@ -20,7 +21,7 @@ pub type VariablesByService = BTreeMap<String, ServiceVariables>;
 /// The variables that each variable of `.env` is built from, with their values.
 type IndirectReferences = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct ServiceVariables {
     /// The container's environment, and every other setting that refers to a variable.
     pub settings: BTreeMap<SettingPlace, ResolvedSetting>,
@@ -41,7 +42,7 @@ pub enum SettingPlace {
     Other(String),
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct ResolvedSetting {
     /// This is `None` if the setting only passes on a variable, and that variable is not set.
     pub value: Option<String>,
@@ -61,10 +62,13 @@ pub fn service_variables(
     let model = load::load(project, host)?;
     let indirect = indirect_references(project, &model.root, host)?;
 
+    let env_files = EnvFileReader::default();
     let mut all = BTreeMap::new();
     for service in enabled_services(&model)? {
         let mut variables = ServiceVariables::default();
-        variables.add_env_files(service, &project.directory, host)?;
+        for file in env_files.read(service, "env_file", host)? {
+            variables.add_env_file(&file, &project.directory);
+        }
         variables.add_definitions(service, &model.root, host);
         variables.build_variables = service.peek("build").map_or_else(BTreeSet::new, build_variables);
         variables.build_secrets = build_secrets(service, &model.root);
@@ -84,6 +88,12 @@ pub fn service_variables(
         all.insert(dns_label(&service.key), variables);
     }
     Ok(all)
+}
+
+/// Returns the keys of `service_variables`, without reading the env files of the services.
+pub fn service_names(project: &ComposeProject, host: &dyn ComposeHost) -> Result<BTreeSet<String>, ComposeMessage> {
+    let model = load::load(project, host)?;
+    Ok(enabled_services(&model)?.iter().map(|service| dns_label(&service.key)).collect())
 }
 
 /// Returns the name that an env file has in every checkout, which is its path from the project's directory. The path
@@ -170,20 +180,20 @@ impl SettingPlace {
 }
 
 impl ServiceVariables {
-    fn add_env_files(&mut self, service: &YamlNode, directory: &Path, host: &dyn ComposeHost) -> Checked {
-        for file in environment::read_files(service, "env_file", host)? {
-            let key = env_file_key(directory, &file.path);
-            let content = Some(json!(file.values).to_string());
-            let setting = ResolvedSetting { value: content, references: file.references, ..Default::default() };
-            self.settings.insert(SettingPlace::of_env_file(&key), setting);
+    fn add_env_file(&mut self, file: &ServiceEnvFile, directory: &Path) {
+        let key = env_file_key(directory, &file.path);
+        let value = serde_json::to_string(&file.values).ok();
+        let setting = ResolvedSetting { value, references: file.references.clone(), ..Default::default() };
+        self.settings.insert(SettingPlace::of_env_file(&key), setting);
 
-            for (name, value) in file.values {
-                let setting = ResolvedSetting { value: Some(value), env_file: Some(key.clone()), ..Default::default() };
-                self.settings.insert(SettingPlace::Environment(name), setting);
-            }
-            self.env_files.push(key);
-        }
-        Ok(())
+        // Sorted entries are merged without a search for each.
+        let entries = file.values.iter().map(|(name, value)| {
+            let setting =
+                ResolvedSetting { value: Some(value.clone()), env_file: Some(key.clone()), ..Default::default() };
+            (SettingPlace::Environment(name.clone()), setting)
+        });
+        self.settings.append(&mut entries.collect());
+        self.env_files.push(key);
     }
 
     fn add_environment(&mut self, environment: &YamlNode, host: &dyn ComposeHost) {

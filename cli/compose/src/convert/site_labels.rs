@@ -9,7 +9,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use copepod_gateways::annotation_checks::{AnnotationCheck, is_for_ingress, password_file_fault};
 use serde_json::{Value, json};
 
-use super::{Pod, Project, dns_label, environment, files, is_external, list, replacement};
+use super::{Pod, Project, dns_label, files, is_external, list, replacement};
 use crate::{Checked, OBJECT_BYTES_MAX, tree::YamlNode};
 
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -67,9 +67,9 @@ pub(super) struct SiteLabels<'a> {
 impl<'a> SiteLabels<'a> {
     pub fn read(project: &Project, service: &'a YamlNode) -> Checked<SiteLabels<'a>> {
         let mut all = BTreeMap::new();
-        for file in environment::read_files(service, "label_file", project.host)? {
+        for file in project.env_files.read(service, "label_file", project.host)? {
             let at = service.require("label_file")?;
-            all.extend(file.values.into_iter().map(|(name, value)| (name, (value, at))));
+            all.extend(file.values.iter().map(|(name, value)| (name.clone(), (value.clone(), at))));
         }
         for key in LABEL_KEYS {
             for label in service.entries(key)? {

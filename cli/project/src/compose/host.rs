@@ -4,7 +4,7 @@
 //! that Git tracks is the same for everybody too, so only untracked files are kept from adding names.
 
 use std::{
-    cell::RefCell,
+    cell::{OnceCell, RefCell},
     collections::{BTreeMap, BTreeSet},
     path::Path,
 };
@@ -46,6 +46,8 @@ pub struct ProjectHost<'a> {
     omitted: RefCell<BTreeSet<(String, String)>>,
     /// The local values that have no effect, by their file.
     ignored: RefCell<BTreeMap<(String, IgnoredBecause), BTreeSet<String>>>,
+    /// The values in the env files of the live release.
+    earlier_values: OnceCell<VariableValues>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +74,7 @@ impl<'a> ProjectHost<'a> {
             data_directories: RefCell::default(),
             omitted: RefCell::default(),
             ignored: RefCell::default(),
+            earlier_values: OnceCell::new(),
         }
     }
 
@@ -233,8 +236,12 @@ impl<'a> ProjectHost<'a> {
 
     fn earlier_value(&self, name: &str) -> Option<String> {
         let earlier = self.project.recording.as_ref()?;
-        let in_file = |text: &String| read_env_file("", text, &|_| None).ok()?.0.remove(name);
-        earlier.variable(name).or_else(|| earlier.env_files.values().find_map(in_file))
+        let read = || {
+            // The first file with a name wins.
+            let files = earlier.env_files.values().rev().filter_map(|text| read_env_file("", text, &|_| None).ok());
+            files.flat_map(|(values, _)| values).collect()
+        };
+        earlier.variable(name).or_else(|| self.earlier_values.get_or_init(read).get(name).cloned())
     }
 }
 

@@ -34,7 +34,7 @@ pub struct ComposeConversion {
     pub recordings: Vec<ProjectRecording>,
 }
 
-/// Everything that a conversion depends on.
+/// Everything that a conversion depends on, and its result so far.
 #[derive(Default)]
 pub(super) struct ComposeConverter {
     intent: DeployIntent,
@@ -47,6 +47,20 @@ pub(super) struct ComposeConverter {
     pub notices: Vec<String>,
     image_volumes: MetadataByImage,
     salt: Option<String>,
+    /// The release of the only project, and warnings.
+    pub order: Option<(ReleaseOrder, Vec<String>)>,
+    stage: ConversionStage,
+    pub conversion: ComposeConversion,
+    pub images: ImageDigests,
+}
+
+/// Where `convert_with_images` continues after its questions are answered.
+#[derive(Default, PartialEq)]
+enum ConversionStage {
+    #[default]
+    Unconverted,
+    AwaitsDigests,
+    AwaitsMetadata,
 }
 
 /// Converts projects as for an empty namespace.
@@ -89,7 +103,8 @@ impl ComposeConverter {
     }
 
     /// Reads what only objects that will be applied depend on: the salts, and the pods that keep their host names.
-    pub fn prepare(&mut self, facts: &ProjectFacts) -> Decided<()> {
+    /// Then it decides the `order`.
+    pub fn prepare(mut self, facts: &ProjectFacts) -> Decided<ComposeConverter> {
         self.salt = salts::prepare(&self.projects, &mut self.live, &self.hidden, facts)?;
 
         let mut templates = self.live.iter().filter(|it| text_at(it, "kind") == "Deployment").map(pod_template);
@@ -98,11 +113,13 @@ impl ComposeConverter {
             let running = pods.iter().filter(|pod| text_at(pod, "status.phase") == "Running");
             self.live.extend(running.map(|pod| json!({"kind": "Pod", "metadata": at(pod, "metadata")})));
         }
-        Ok(())
+
+        self.order = self.choose_order();
+        Ok(self)
     }
 
     /// Returns the release of the only project, and warnings. `live` gets the images that the release runs.
-    pub fn order(&mut self) -> Option<(ReleaseOrder, Vec<String>)> {
+    fn choose_order(&mut self) -> Option<(ReleaseOrder, Vec<String>)> {
         let only = self.projects.first().filter(|_| self.projects.len() == 1).map(|project| &project.stored);
         let Some((stored, history)) = only.and_then(|stored| Some((stored, stored.history.as_ref()?))) else {
             // Without a release, the names of Jobs still follow the images that were built.
@@ -124,39 +141,48 @@ impl ComposeConverter {
 
     /// Converts the projects, and looks up their images and those of `others`. Only a conversion shows which images
     /// those are, and the objects depend on the answers. So the conversion is repeated whenever its input has changed.
-    pub fn convert_with_images(
-        &mut self,
-        order: Option<&ReleaseOrder>,
-        others: &[ObjectManifest],
-        facts: &ProjectFacts,
-    ) -> Decided<(ComposeConversion, ImageDigests)> {
-        let mut conversion = self.convert()?;
-
-        let mut images = ImageDigests::default();
-        if !self.intent.is_for_names_only {
-            let converted = conversion.objects.iter().map(|it| it.object.clone());
-            let objects = others.iter().map(ObjectManifest::value).chain(converted).map(|mut object| {
-                pushes::use_builds(&self.intent.built_pins, &mut object);
-                object
-            });
-            images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
-            images.note_unbuilt(&conversion.steps.unpushed_images);
+    pub fn convert_with_images(&mut self, others: &[ObjectManifest], facts: &ProjectFacts) -> Decided<()> {
+        if self.stage == ConversionStage::Unconverted {
+            self.conversion = self.convert()?;
+            self.stage = ConversionStage::AwaitsDigests;
         }
+
+        if self.stage == ConversionStage::AwaitsDigests {
+            self.images = self.look_up_images(others, facts)?;
+            if self.images.mark_replaced(&mut self.live) {
+                self.conversion = self.convert()?;
+            }
+            self.stage = ConversionStage::AwaitsMetadata;
+        }
+
+        let unknown = &self.conversion.steps.unknown_images;
+        self.image_volumes = self.images.metadata(&self.intent.namespace, unknown, &self.live, facts)?;
+        if !self.image_volumes.is_empty() {
+            self.conversion = self.convert()?;
+        }
+        Ok(())
+    }
+
+    fn look_up_images(&self, others: &[ObjectManifest], facts: &ProjectFacts) -> Decided<ImageDigests> {
+        if self.intent.is_for_names_only {
+            return Ok(ImageDigests::default());
+        }
+
+        let converted = self.conversion.objects.iter().map(|it| it.object.clone());
+        let objects = others.iter().map(ObjectManifest::value).chain(converted).map(|mut object| {
+            pushes::use_builds(&self.intent.built_pins, &mut object);
+            object
+        });
+        let order = self.order.as_ref().map(|(order, _)| order);
+        let mut images = ImageDigests::look_up(order, self.intent.refresh, objects, facts)?;
+        images.note_unbuilt(&self.conversion.steps.unpushed_images);
+
         for choice in &mut images.choices {
             if let Some(digest) = self.intent.fixed_digests.get(&choice.image) {
                 choice.resolved = Some(digest.clone());
             }
         }
-        if images.mark_replaced(&mut self.live) {
-            conversion = self.convert()?;
-        }
-
-        let unknown = &conversion.steps.unknown_images;
-        self.image_volumes = images.metadata(&self.intent.namespace, unknown, &self.live, facts)?;
-        if !self.image_volumes.is_empty() {
-            conversion = self.convert()?;
-        }
-        Ok((conversion, images))
+        Ok(images)
     }
 
     pub fn convert(&self) -> Decided<ComposeConversion> {
@@ -246,4 +272,82 @@ pub(crate) fn manifests(objects: Vec<ComposeObject>, namespace: &str) -> Decided
 
 pub(super) fn built_in_kind(object: &Value) -> Option<&'static Kind> {
     built_in_kinds().iter().find(|kind| object["kind"] == *kind.name && object["apiVersion"] == *kind.api_version())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, path::Path, rc::Rc};
+
+    use copepod_api::transactions::ServerLimits;
+    use copepod_compose::{ComposeHost, ProjectFile};
+
+    use super::*;
+    use crate::{compose::ComposeOrigin, facts::Answers, plan::resumable};
+
+    /// A machine that has one env file, and counts how often it is read.
+    #[derive(Default)]
+    struct CountingMachine(Cell<usize>);
+
+    impl ComposeHost for CountingMachine {
+        fn variable(&self, _: &str) -> Option<String> {
+            None
+        }
+
+        fn text(&self, path: &Path) -> Result<Option<String>, String> {
+            let is_shared = path.ends_with("app.env");
+            self.0.set(self.0.get() + usize::from(is_shared));
+            Ok(is_shared.then(|| "MODE=production".to_owned()))
+        }
+
+        fn is_file(&self, _: &Path) -> bool {
+            false
+        }
+
+        fn files(&self, _: &Path) -> Result<Option<Vec<ProjectFile>>, String> {
+            Ok(None)
+        }
+    }
+
+    fn fill<Q: Ord, A: Clone>(answers: &mut Answers<Q, A>, answer: A) {
+        for question in answers.take_open() {
+            answers.insert(question, answer.clone());
+        }
+    }
+
+    /// Plans the first apply of services that share the env file, and returns how often that has read it.
+    fn n_reads(n_services: usize) -> usize {
+        let services = (0..n_services).map(|number| format!("  s{number}: {{image: web, env_file: app.env}}\n"));
+        let recording = ProjectRecording {
+            name: "shop".into(),
+            directory: "/shop".into(),
+            files: vec![("compose.yaml".into(), format!("services:\n{}", String::from_iter(services)))],
+            ..ProjectRecording::default()
+        };
+        let machine = Rc::new(CountingMachine::default());
+        let project = ProjectInput::of_files(recording, machine.clone(), ComposeOrigin::File);
+        let checkout = ProjectCheckout::of_compose(project);
+        let intent = DeployIntent { namespace: "default".into(), ..DeployIntent::default() };
+
+        let decision = resumable(&intent, &checkout);
+        let mut facts = ProjectFacts { limits: Some(ServerLimits::default()), ..ProjectFacts::default() };
+        for _ in 0..20 {
+            if let Ok(plan) = decision(&facts) {
+                assert_eq!(plan.manifests.iter().filter(|it| it.name.ends_with("-env")).count(), n_services);
+                return machine.0.get();
+            }
+
+            fill(&mut facts.releases, Some(Default::default()));
+            fill(&mut facts.lists, Some(Vec::new()));
+            fill(&mut facts.objects, Err(copepod_api::Status::new(404, "NotFound", "not found")));
+            fill(&mut facts.digests, Ok(Vec::new()));
+            fill(&mut facts.image_metadata, None);
+            fill(&mut facts.heads, String::new());
+        }
+        panic!("the plan has failed, or has other questions");
+    }
+
+    #[test]
+    fn an_env_file_is_read_once_to_judge_it_and_once_to_convert_it() {
+        assert_eq!([1, 30].map(n_reads), [2, 2]);
+    }
 }

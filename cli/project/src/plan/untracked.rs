@@ -122,6 +122,7 @@ fn variables(stored: &StoredProject, read: &ProjectRecording) -> Vec<UntrackedCo
         StoredProject { recording: Some(read.clone()), released_variables: stored.variables.clone(), ..stored.clone() };
     let [running, next] = [stored, &applied].map(|project| values(&released_services(project, false)));
 
+    let file_values = read.file_values();
     let mut contents = Vec::new();
     for (place, value) in &next {
         let (env_file, name) = place;
@@ -129,7 +130,7 @@ fn variables(stored: &StoredProject, read: &ProjectRecording) -> Vec<UntrackedCo
         let file = match env_file {
             Some(file) => Some(file.clone()),
             None if is_elsewhere => None,
-            None => read.file_value(name).map(|(path, _)| read.file_key(&path)),
+            None => file_values.get(name).map(|(path, _)| read.file_key(path)),
         };
         let Some(source) = file.filter(|file| local.contains(&(file.clone(), name.clone()))) else { continue };
 
@@ -142,20 +143,20 @@ fn variables(stored: &StoredProject, read: &ProjectRecording) -> Vec<UntrackedCo
 
 /// Returns the values that services get, by env file and name. A value that fills `${NAME}` has no env file.
 fn values(services: &VariablesByService) -> BTreeMap<(Option<String>, String), String> {
-    let mut values = BTreeMap::new();
+    let mut values: BTreeMap<(Option<&String>, &str), &str> = BTreeMap::new();
     for service in services.values() {
         for (name, value) in references(service) {
-            values.insert((None, name.to_owned()), value.to_owned());
+            values.insert((None, name), value);
         }
         for (place, setting) in &service.settings {
             if let (SettingPlace::Environment(name), Some(file), Some(value)) =
                 (place, &setting.env_file, &setting.value)
             {
-                values.insert((Some(file.clone()), name.clone()), value.clone());
+                values.insert((Some(file), name), value);
             }
         }
     }
-    values
+    values.into_iter().map(|((file, name), value)| ((file.cloned(), name.to_owned()), value.to_owned())).collect()
 }
 
 /// Returns a text such as `signing.key` or `.env (DB_PASSWORD, TOKEN)`.

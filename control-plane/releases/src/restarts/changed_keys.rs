@@ -6,7 +6,10 @@ use copepod_api::{Patch, Request, RequestAction, request::TxnPurpose};
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{config_data::entries, snapshot};
+use crate::{
+    config_data::{entries, has_same_entries},
+    snapshot,
+};
 
 pub struct ChangedKeys {
     /// The keys that are added, removed or given another value.
@@ -28,6 +31,10 @@ impl ChangedKeys {
         let is_deletion = manifest.is_null();
 
         let live = view.object(&request.target.key()).map(|object| object.to_value()).unwrap_or_default();
+        if released.is_none() && has_same_entries(&request.target.resource, &live, manifest) {
+            return None;
+        }
+
         let before = entries(&request.target.resource, &live);
         let stated = entries(&request.target.resource, manifest);
 

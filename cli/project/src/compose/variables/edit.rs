@@ -312,7 +312,7 @@ impl EditedProject<'_> {
 
     /// Removes a stored variable from one env file.
     fn unset_in(&mut self, file: &str, name: &str) -> Result<(), ProjectError> {
-        if !self.stored.of_file(file).contains_key(name) {
+        if !self.stored.is_in_file(file, name) {
             return Err(ProjectError::new(format!("the cluster has no variable {name} for the env file {file}"))
                 .hint("nothing was changed; `copepod env list` shows the variables"));
         }

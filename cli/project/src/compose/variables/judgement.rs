@@ -63,6 +63,10 @@ pub fn judge(
     let supplied = running.supplied_references();
 
     for (service, new) in next {
+        if running.released.get(service) == Some(new) {
+            continue;
+        }
+
         let old = match (running.released.get(service), running.unrecorded.get(service)) {
             (Some(released), _) => released.clone(),
             (None, Some(secret)) => estimate(secret, new, tracked),
@@ -92,11 +96,14 @@ pub fn judge(
         }
     }
 
-    let unused = stored.names().into_iter().filter(|name| !next.values().any(|it| reaches(stored, name, it)));
+    let referenced: BTreeSet<&str> = next.values().flat_map(|service| references(service).into_keys()).collect();
+    let mut unused = stored.names();
+    unused.retain(|name| !(stored.values.contains_key(*name) && referenced.contains(name)));
+    unused.retain(|name| !next.values().any(|service| reaches_by_file(stored, name, service)));
     judgement.of_builds = next.values().flat_map(|service| service.build_variables.iter().cloned()).collect();
     judgement.of_build_secrets = next.values().flat_map(|service| service.build_secrets.iter().cloned()).collect();
     let is_of_build = |name: &str| judgement.of_builds.contains(name) || judgement.of_build_secrets.contains(name);
-    judgement.unused = unused.filter(|name| !is_of_build(name)).map(str::to_owned).collect();
+    judgement.unused = unused.into_iter().filter(|name| !is_of_build(name)).map(str::to_owned).collect();
     judgement
 }
 
@@ -130,8 +137,7 @@ impl VariableJudgement {
 impl RunningVariables {
     /// Adds the project's other services, which `live` has, to those of the live release.
     pub fn new(released: VariablesByService, project: &str, live: &[Value]) -> RunningVariables {
-        let mut others = containers(project, live);
-        others.retain(|service, _| !released.contains_key(service));
+        let others = containers(project, live, |service| !released.contains_key(service));
 
         let long_running = others.iter().filter(|(_, it)| !it.is_of_job).map(|(name, _)| name.clone()).collect();
         let unrecorded = others.into_iter().map(|(service, container)| (service, container.secret)).collect_map();
@@ -152,7 +158,8 @@ impl RunningVariables {
     pub fn has(&self, name: &str, value: &str) -> bool {
         let place = SettingPlace::Environment(name.to_owned());
         let mut released = self.released.values();
-        released.any(|it| value_at(it, &place) == Some(value) || references(it).get(name) == Some(&value))
+        let refers = |it: &ResolvedSetting| it.references.get(name).is_some_and(|own| own.as_deref() == Some(value));
+        released.any(|it| value_at(it, &place) == Some(value) || it.settings.values().any(refers))
     }
 }
 
@@ -188,7 +195,7 @@ fn without_tracked_sources(
 
         if let (SettingPlace::Environment(name), Some(file)) = (place, &setting.env_file)
             && tracked.files.contains(file)
-            && !stored.of_file(file).contains_key(name)
+            && !stored.is_in_file(file, name)
         {
             setting.env_file = None;
         }
@@ -277,11 +284,12 @@ fn lost_from_files(old: &ServiceVariables, new: &ServiceVariables) -> Vec<String
 }
 
 pub(super) fn reaches(stored: &StoredVariables, name: &str, service: &ServiceVariables) -> bool {
-    let setting = service.settings.get(&SettingPlace::Environment(name.to_owned()));
-    let file = setting.and_then(|setting| setting.env_file.as_ref());
+    reaches_by_file(stored, name, service) || stored.values.contains_key(name) && references(service).contains_key(name)
+}
 
-    file.is_some_and(|file| stored.of_file(file).contains_key(name))
-        || stored.values.contains_key(name) && references(service).contains_key(name)
+fn reaches_by_file(stored: &StoredVariables, name: &str, service: &ServiceVariables) -> bool {
+    let setting = service.settings.get(&SettingPlace::Environment(name.to_owned()));
+    setting.and_then(|setting| setting.env_file.as_ref()).is_some_and(|file| stored.is_in_file(file, name))
 }
 
 fn is_supplied(setting: &ResolvedSetting) -> bool {

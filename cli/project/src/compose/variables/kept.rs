@@ -186,13 +186,13 @@ impl ReleaseSource<'_> {
     /// Returns whether this release still reads a variable from an [`origin`].
     fn supplies(&self, file: Option<&str>, name: &str) -> bool {
         let Some(file) = file else { return self.recording.used.contains(name) };
-        self.stored.of_file(file).contains_key(name) || self.path_of(file).is_some_and(|it| self.has_line(it, name))
+        self.stored.is_in_file(file, name) || self.path_of(file).is_some_and(|it| self.has_line(it, name))
     }
 
     /// Returns whether the value from an [`origin`] is stored or local, rather than committed.
     fn is_variable(&self, file: Option<&str>, name: &str) -> bool {
         let Some(file) = file else { return self.stored.values.contains_key(name) || self.has_local(name) };
-        self.stored.of_file(file).contains_key(name)
+        self.stored.is_in_file(file, name)
             || self.path_of(file).is_some_and(|path| !self.recording.tracked.contains(path))
     }
 }

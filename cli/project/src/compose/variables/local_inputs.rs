@@ -22,8 +22,8 @@ pub fn shell_note(
 
     let mut names = Vec::new();
     for (name, value) in &read.environment {
-        let is_released = running.has(name, value)
-            || project.recording.as_ref().is_some_and(|released| released.environment.contains_key(name));
+        let is_released = project.recording.as_ref().is_some_and(|released| released.environment.contains_key(name))
+            || running.has(name, value);
 
         // Every shell sets PWD, and paths within a project become the same objects in each checkout.
         if referenced.contains(name.as_str()) && !is_released && name != "PWD" {

@@ -102,6 +102,12 @@ impl StoredVariables {
         values
     }
 
+    /// Returns whether `of_file` has a variable.
+    pub fn is_in_file(&self, file: &str, name: &str) -> bool {
+        self.files.values.get(file).is_some_and(|values| values.contains_key(name))
+            || self.values.contains_key(name) && self.files.scopes.get(name).is_none_or(|scope| scope.contains(file))
+    }
+
     /// Takes the unassigned variables out of all env files, so that a conversion shows which files have them otherwise.
     pub fn withhold_unassigned(&mut self) {
         for name in &self.files.unassigned {

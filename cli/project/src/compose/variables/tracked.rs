@@ -3,7 +3,10 @@
 //! A missing value usually means that this machine never had it, so its loss is refused. A tracked file is the same on
 //! every machine, so a value that is missing from it was removed on purpose.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use copepod_compose::{VariablesByService, env_file_entries, read_env_file};
 
@@ -47,22 +50,24 @@ impl TrackedSources {
         }
 
         sources.references.retain(|name| !local_names.contains(name));
-        sources.fallbacks = read.used.iter().filter(|name| sources.falls_back(name, read, released)).cloned().collect();
+        sources.fallbacks = sources.find_fallbacks(read, released);
         sources
     }
 
-    fn falls_back(&self, name: &str, read: &ProjectRecording, released: &ProjectRecording) -> bool {
-        if read.environment.contains_key(name) || !read.file_value(name).is_some_and(|it| read.tracked.contains(&it.0))
-        {
-            return false;
-        }
-
+    fn find_fallbacks(&self, read: &ProjectRecording, released: &ProjectRecording) -> BTreeSet<String> {
+        let released_values = released.file_values();
         let is_tracked = |path: &str| released.tracked.contains(path) || self.files.contains(&released.file_key(path));
-        match (released.environment.get(name), released.file_value(name)) {
+        let was_overridden = |name: &String| match (released.environment.get(name), released_values.get(name)) {
             // A shell that repeats the tracked value overrides nothing.
-            (shell, Some((path, value))) if is_tracked(&path) => shell.is_some_and(|shell| *shell != value),
+            (shell, Some((path, value))) if is_tracked(path) => shell.is_some_and(|shell| shell != value),
             (shell, of_file) => shell.is_some() || of_file.is_some(),
-        }
+        };
+
+        let mut values = read.file_values();
+        values.retain(|name, (path, _)| {
+            read.used.contains(name) && !read.environment.contains_key(name) && read.tracked.contains(path)
+        });
+        values.into_keys().filter(was_overridden).collect()
     }
 }
 
@@ -75,12 +80,17 @@ impl ProjectRecording {
         self.env_file_flags.iter().map(|flag| self.key(Path::new(flag))).collect()
     }
 
-    /// Returns the path of the env file that fills `${NAME}` if the shell does not, and its value.
-    pub(crate) fn file_value(&self, name: &str) -> Option<(String, String)> {
-        self.reference_files().into_iter().rev().find_map(|path| {
-            let shell = |name: &str| self.environment.get(name).cloned();
-            let (mut values, _) = read_env_file(&path, self.env_files.get(&path)?, &shell).ok()?;
-            Some((path, values.remove(name)?))
-        })
+    /// Returns, by name, the path of the env file that fills `${NAME}` if the shell does not, and its value.
+    pub(crate) fn file_values(&self) -> BTreeMap<String, (String, String)> {
+        let shell = |name: &str| self.environment.get(name).cloned();
+
+        let mut all = BTreeMap::new();
+        for path in self.reference_files() {
+            let Some(Ok((values, _))) = self.env_files.get(&path).map(|text| read_env_file(&path, text, &shell)) else {
+                continue;
+            };
+            all.extend(values.into_iter().map(|(name, value)| (name, (path.clone(), value))));
+        }
+        all
     }
 }
