@@ -22,6 +22,9 @@ const CONTEXT_LINES: usize = 3;
 /// How long to search for the shortest differences of an object's texts. After that they are correct, but longer.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How many lines of routine news a command prints, such as unchanged objects. It counts them if there are more.
+pub const ROUTINE_LINES_MAX: usize = 50;
+
 /// Whether a question is open on the terminal, which all tasks share.
 static IS_ASKING: AtomicBool = AtomicBool::new(false);
 
@@ -48,6 +51,11 @@ pub async fn without_progress<T>(question: impl Future<Output = T>) -> T {
 /// `1 node`, `2 nodes`. For nouns whose plural ends in a plain `s`.
 pub fn counted<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
     if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
+}
+
+/// Returns the lines, or only their summary if there are more than `ROUTINE_LINES_MAX`.
+pub fn summarized(lines: Vec<String>, summary: impl FnOnce(usize) -> String) -> Vec<String> {
+    if lines.len() > ROUTINE_LINES_MAX { vec![summary(lines.len())] } else { lines }
 }
 
 /// Joins the first items with commas, and counts the others: `web, db and 3 more`.

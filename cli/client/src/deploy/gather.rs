@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// How many questions of one kind are asked at once. A round trip for each would take seconds.
-const IN_FLIGHT_MAX: usize = 16;
+pub const IN_FLIGHT_MAX: usize = 16;
 
 /// The time for all images together. A registry that is down must not keep a project from being applied.
 const LOOKUPS_TIMEOUT: Duration = Duration::from_secs(30);

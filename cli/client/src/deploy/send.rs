@@ -22,7 +22,7 @@ use crate::{
     connection::{Client, rest_mapper::RestMapper, transactions::encode},
     error::{CliError, CliResult, FailureCause, combine_errors, refused},
     manifests::refusal_of,
-    output::{field_lines, plain, with_progress},
+    output::{ROUTINE_LINES_MAX, field_lines, plain, with_progress},
 };
 
 /// The field manager of everything that Copepod applies.
@@ -331,8 +331,17 @@ impl<'a> Transactions<'a> {
         let kinds = self.kinds().await;
         print_warnings(results, &kinds);
 
+        let is_unchanged = |result: &&ApplyResult| {
+            !dry_run && result.change == AppliedChange::Unchanged && !self.created.contains(&result.place)
+        };
+        let n_unchanged = results.iter().filter(is_unchanged).count();
+        let counts_unchanged = n_unchanged > ROUTINE_LINES_MAX;
+        if counts_unchanged {
+            println!("{n_unchanged} objects unchanged");
+        }
+
         let mut deferred = Vec::new();
-        for result in results {
+        for result in results.iter().filter(|result| !counts_unchanged || !is_unchanged(result)) {
             let label = targets::for_stdout(label_at(&result.place, &kinds));
             match result.change {
                 AppliedChange::Kept => (),

@@ -30,7 +30,7 @@ use crate::{
     connection::Client,
     error::{CliError, CliResult, unless_forbidden},
     follow::Wait,
-    output::plain,
+    output::{plain, summarized},
 };
 
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,6 +48,7 @@ const LONG_TASK_SECONDS: i64 = 30;
 /// The longest wait for old pods to exit, in order to report those that are killed. The release records later kills.
 const OLD_PODS_WAIT_MAX: Duration = Duration::from_secs(120);
 
+const READY: &str = "ready";
 const SCALED_TO_ZERO: &str = "scaled to 0 and runs no pod; `copepod scale` starts it";
 
 pub struct Rollout<'a> {
@@ -318,6 +319,7 @@ impl<'a> Rollout<'a> {
 
     /// Prints the workloads that have become ready. Without `replicas`, a release does not start one that was scaled down.
     fn announce(&mut self, awaited: &[Key], unready: &Unready) -> CliResult {
+        let mut ready = Vec::new();
         for key in awaited.iter().filter(|key| unready.iter().all(|(other, _)| other != *key)) {
             if !self.announced.insert(key.clone()) {
                 continue;
@@ -332,14 +334,20 @@ impl<'a> Rollout<'a> {
                     _ if self.long_tasks.contains(key) => "still running; --wait also waits for long tasks",
                     _ if is_scaled_down => SCALED_TO_ZERO,
                     true => "complete",
-                    false => "ready",
+                    false => READY,
                 };
                 let label = targets::for_stdout(targets::label(kind_of(&key.resource)?, key.name()));
-                println!("{label} is {state}");
+                if state == READY {
+                    ready.push(format!("{label} is {state}"));
+                } else {
+                    println!("{label} is {state}");
+                }
             } else if is_scaled_down && !is_stopped {
                 eprintln!("warning: {} is {SCALED_TO_ZERO}", label(&key.resource, key.name()));
             }
         }
+
+        summarized(ready, |count| format!("{count} workloads are ready")).iter().for_each(|line| println!("{line}"));
         Ok(())
     }
 

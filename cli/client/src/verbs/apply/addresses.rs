@@ -1,14 +1,18 @@
 //! Checks that applied Services and host names have what they ask for, and prints where a Compose project is reached.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use copepod_api::{
-    FromJson, json,
+    FromJson, Key, json,
     node::ports::NodePortConflict,
     port_claims::{NodeOffer, OfferOutcome, PORTS_HELD, PORTS_REQUESTED, PortClaim},
 };
 use copepod_problems::{Cause, Finding};
 use copepod_project::manifest::ObjectManifest;
+use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, Service};
 use serde::Deserialize;
 use serde_json::Value;
@@ -17,15 +21,18 @@ use super::{ports, reachability::PrintedAddresses};
 use crate::{
     cluster::{simulation, workloads},
     connection::Client,
+    deploy::gather::IN_FLIGHT_MAX,
     error::{CliError, CliResult},
     follow::{Wait, Watched},
-    output::{list, printable, text},
+    output::{list, printable, summarized, text},
 };
 
 /// How long addresses may take. The cluster gives them within two seconds, unless something else has the port.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long nodes get to report a taken node port.
 const OBJECTION_MAX: Duration = Duration::from_secs(1);
+
+const UNREACHABLE: &str = "not reachable, because the cluster is simulated and runs no containers";
 
 fn address(object: &Value) -> Option<&str> {
     object["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()
@@ -90,28 +97,66 @@ async fn obstacles(client: &Client, manifest: &ObjectManifest) -> Obstacles {
     }
 }
 
-/// Waits until an Ingress or a Gateway has an address or an obstacle. One of a Compose project must be served.
-async fn check_entry(client: &Client, manifest: &ObjectManifest, began: Instant) -> CliResult {
+/// Waits until an Ingress or a Gateway has an address or an obstacle.
+async fn await_entry(client: &Client, manifest: &ObjectManifest, began: Instant) -> CliResult<(Value, Obstacles)> {
     let mut wait = Wait::new(client, manifest.label());
-    let (has_address, found) = loop {
+    loop {
         let object = wait.poll(async |server| Ok(server.api_for(manifest).get(&manifest.name).await??)).await?;
-        let has_address =
-            !object["status"]["loadBalancer"]["ingress"][0].is_null() || !object["status"]["addresses"][0].is_null();
         let found = obstacles(client, manifest).await;
         // Other nodes may still confirm what one has declined.
-        if has_address || found.not_served.is_some() || began.elapsed() > WAIT_MAX {
-            break (has_address, found);
+        if has_entry_address(&object) || found.not_served.is_some() || began.elapsed() > WAIT_MAX {
+            return Ok((object, found));
         }
-    };
-    let label = manifest.label();
-    match found.not_served.or_else(|| found.port_conflict.clone().filter(|_| !has_address)) {
-        Some(why) if manifest.is_of_compose() => {
-            return Err(CliError::new(format!("{label} is not served: {why}")).hint("the manifests are applied"));
-        }
-        Some(why) => eprintln!("warning: {label} is not served: {why}"),
-        None => found.port_conflict.iter().for_each(|why| eprintln!("warning: {label}: {why}")),
     }
-    Ok(())
+}
+
+fn has_entry_address(object: &Value) -> bool {
+    !object["status"]["loadBalancer"]["ingress"][0].is_null() || !object["status"]["addresses"][0].is_null()
+}
+
+/// Checks the Ingresses and Gateways, and returns them. Those of a Compose project must be served.
+async fn check_entries(client: &Client, manifests: &[ObjectManifest]) -> CliResult<BTreeMap<Key, Value>> {
+    let began = Instant::now();
+    let is_entry = |it: &&ObjectManifest| {
+        matches!(
+            (&*it.kind.group, &*it.kind.name),
+            ("networking.k8s.io", "Ingress") | ("gateway.networking.k8s.io", "Gateway")
+        )
+    };
+    let observe = async |manifest| await_entry(client, manifest, began).await.map(|found| (manifest, found));
+    let observations = stream::iter(manifests.iter().filter(is_entry)).map(observe);
+    let mut observations = std::pin::pin!(observations.buffered(IN_FLIGHT_MAX));
+
+    let mut entries = BTreeMap::new();
+    while let Some((manifest, (object, found))) = observations.try_next().await? {
+        let label = manifest.label();
+        match found.not_served.or_else(|| found.port_conflict.clone().filter(|_| !has_entry_address(&object))) {
+            Some(why) if manifest.is_of_compose() => {
+                return Err(CliError::new(format!("{label} is not served: {why}")).hint("the manifests are applied"));
+            }
+            Some(why) => eprintln!("warning: {label} is not served: {why}"),
+            None => found.port_conflict.iter().for_each(|why| eprintln!("warning: {label}: {why}")),
+        }
+        entries.insert(manifest.key(), object);
+    }
+    Ok(entries)
+}
+
+/// Waits until an Ingress or a Service is served, or is not going to be.
+async fn await_address(client: &Client, manifest: &ObjectManifest, wait: &mut Wait) -> CliResult<Value> {
+    let mut watched = Watched::object(client.api_for(manifest), &manifest.name);
+    loop {
+        wait.next([&mut watched]).await?;
+        let object = watched.get()?;
+        let is_overdue = wait.elapsed() > WAIT_MAX && (!is_undecided(object) || address(object).is_some());
+        if is_served(object) || offer_outcome(object) == Some(OfferOutcome::Declined) || is_overdue {
+            return Ok(object.clone());
+        }
+        if wait.is_late() {
+            let failure = CliError::new(format!("timed out waiting for an address of {}", manifest.label()));
+            return Err(failure.hint("the manifests are applied; wait longer with --timeout"));
+        }
+    }
 }
 
 /// Fails if no node can serve a Service because of its programs, and warns if some cannot.
@@ -135,17 +180,9 @@ async fn check_node_ports(client: &Client, manifest: &ObjectManifest, object: &V
 }
 
 pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Duration) -> CliResult {
-    let began = Instant::now();
     let objections = Wait::new(client, "the node ports");
-    let is_entry = |it: &&ObjectManifest| {
-        matches!(
-            (&*it.kind.group, &*it.kind.name),
-            ("networking.k8s.io", "Ingress") | ("gateway.networking.k8s.io", "Gateway")
-        )
-    };
-    for manifest in manifests.iter().filter(is_entry) {
-        check_entry(client, manifest, began).await?;
-    }
+    let mut entries = check_entries(client, manifests).await?;
+
     let is_service = |it: &ObjectManifest| it.kind.plural == "services" && it.kind.group.is_empty();
     let is_public = |it: &&ObjectManifest| match &*it.kind.plural {
         "ingresses" => it.is_of_compose(),
@@ -161,24 +198,17 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
         objections.until_elapsed(OBJECTION_MAX).await;
         check_node_ports(client, manifest, &Value::Null).await?;
     }
+
     let mut printed = PrintedAddresses::default();
+    let (mut sites, mut simulated) = (Vec::new(), Vec::new());
     let mut wait = Wait::new(client, "the addresses").timeout(timeout.max(WAIT_MAX));
     for manifest in manifests.iter().filter(is_public) {
         if ports::awaits_pod(client, manifest).await {
             continue;
         }
-        let mut watched = Watched::object(client.api_for(manifest), &manifest.name);
-        let object = loop {
-            wait.next([&mut watched]).await?;
-            let object = watched.get()?;
-            let is_overdue = wait.elapsed() > WAIT_MAX && (!is_undecided(object) || address(object).is_some());
-            if is_served(object) || offer_outcome(object) == Some(OfferOutcome::Declined) || is_overdue {
-                break object.clone();
-            }
-            if wait.is_late() {
-                let failure = CliError::new(format!("timed out waiting for an address of {}", manifest.label()));
-                return Err(failure.hint("the manifests are applied; wait longer with --timeout"));
-            }
+        let object = match entries.remove(&manifest.key()).filter(is_served) {
+            Some(object) => object,
+            None => await_address(client, manifest, &mut wait).await?,
         };
         let (label, spec) = (manifest.label(), &object["spec"]);
         let why = format!("`copepod why {label}` says more");
@@ -197,8 +227,8 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
             }
             None => (),
             Some(_) if !manifest.is_of_compose() => (),
-            Some(address) if address.starts_with("127.") && is_simulated(client).await => {
-                eprintln!("{label} is not reachable, because the cluster is simulated and runs no containers");
+            Some(address) if address.starts_with("127.") && (!simulated.is_empty() || is_simulated(client).await) => {
+                simulated.push(format!("{label} is {UNREACHABLE}"));
             }
             Some(_) => {
                 for rule in list(&spec["rules"]) {
@@ -206,12 +236,20 @@ pub async fn check(client: &Client, manifests: &[ObjectManifest], timeout: Durat
                     for path in list(&rule["http"]["paths"]).iter().map(|path| text(&path["path"])) {
                         // A pattern is shown by its literal start.
                         let path = path.split('(').next().unwrap_or_default().trim_end_matches('/');
-                        println!("{} is at https://{host}{path}", manifest.name);
+                        sites.push(format!("{} is at https://{host}{path}", manifest.name));
                     }
                     printed.add_site(host, list(&object["status"]["loadBalancer"]["ingress"]));
                 }
             }
         }
+    }
+
+    for line in summarized(simulated, |count| format!("{count} objects are {UNREACHABLE}")) {
+        eprintln!("{line}");
+    }
+    for line in summarized(sites, |count| format!("the sites have {count} addresses; `copepod get ingress` lists them"))
+    {
+        println!("{line}");
     }
 
     ports::print_all(client, manifests, &mut printed).await;

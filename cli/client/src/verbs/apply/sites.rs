@@ -15,14 +15,16 @@ use copepod_api::{
 };
 use copepod_project::manifest::ObjectManifest;
 use copepod_transport::tls::ServerTrust;
+use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::{
     connection::Client,
+    deploy::gather::IN_FLIGHT_MAX,
     error::{CliError, CliResult, ErrorContext},
     follow::Wait,
-    output::plain,
+    output::{abridged, plain},
 };
 
 /// How long an apply waits for all orders together.
@@ -33,12 +35,25 @@ const SETTLE_MAX: Duration = Duration::from_secs(2);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How many hosts with the same verdict get a line each.
+const HOSTS_LISTED_MAX: usize = 10;
+
+/// What is said of a host's certificate.
+#[derive(PartialEq)]
+enum CertificateVerdict {
+    Trusted,
+    /// It is trusted, but the order of its replacement has failed.
+    NotRenewed(String),
+    Untrusted(String),
+    /// It is not trusted, and its order has failed.
+    Failed(String),
+}
+
 pub async fn retry_orders(client: &Client, manifests: &[ObjectManifest]) {
-    for manifest in manifests.iter().filter(|manifest| is_ingress(manifest)) {
-        if let Err(error) = call(client.post(&path(manifest), &json!({}))).await {
-            eprintln!("warning: cannot retry certificate orders: {}", plain(&error.message));
-            return;
-        }
+    let retry = async |manifest| call(client.post(&path(manifest), &json!({}))).await;
+    let retries = stream::iter(manifests.iter().filter(|manifest| is_ingress(manifest))).map(retry);
+    if let Err(error) = retries.buffered(IN_FLIGHT_MAX).try_collect::<Vec<_>>().await {
+        eprintln!("warning: cannot retry certificate orders: {}", plain(&error.message));
     }
 }
 
@@ -46,8 +61,11 @@ pub async fn retry_orders(client: &Client, manifests: &[ObjectManifest]) {
 pub async fn report(client: &Client, manifests: &[ObjectManifest], wait: Duration) {
     let began = Instant::now();
     let mut sites = Vec::new();
-    for manifest in manifests.iter().filter(|manifest| is_ingress(manifest)) {
-        match observe(client, manifest, began, wait.min(ORDER_WAIT_MAX)).await {
+    let ingresses = stream::iter(manifests.iter().filter(|manifest| is_ingress(manifest)));
+    let observations = ingresses.map(|manifest| observe(client, manifest, began, wait.min(ORDER_WAIT_MAX)));
+    let mut observations = std::pin::pin!(observations.buffered(IN_FLIGHT_MAX));
+    while let Some(observation) = observations.next().await {
+        match observation {
             Ok(site) => sites.push(site),
             Err(error) => {
                 eprintln!("warning: cannot check the certificates: {}", plain(&error.message));
@@ -56,16 +74,13 @@ pub async fn report(client: &Client, manifests: &[ObjectManifest], wait: Duratio
         }
     }
 
-    // Several Ingresses may share a host and its certificate.
-    let mut printed = BTreeSet::new();
+    let mut verdicts = Vec::new();
     for certificate in sites.iter().flat_map(|site| &site.certificates) {
         for host in &certificate.hosts {
-            let line = plain(&verdict(host, certificate, verify(host, certificate)));
-            if printed.insert(line.clone()) {
-                eprintln!("{line}");
-            }
+            verdicts.push((host.as_str(), CertificateVerdict::of(certificate, verify(host, certificate))));
         }
     }
+    verdict_lines(&verdicts).iter().for_each(|line| eprintln!("{}", plain(line)));
     dns::report(&sites).await;
 }
 
@@ -135,18 +150,70 @@ fn verify(host: &str, certificate: &SiteCertificate) -> Result<(), String> {
     verified.map_err(|failure| format!("this machine rejects it: {failure}"))
 }
 
-fn verdict(host: &str, certificate: &SiteCertificate, verified: Result<(), String>) -> String {
-    let has_failed = certificate.progress == CertificateProgress::Failed;
-    match (verified, &certificate.reason) {
-        (Ok(()), Some(reason)) if has_failed => {
-            format!("warning: {host} has a trusted certificate, but not its replacement: {reason}")
+/// Returns a line for each host, or one line for many hosts with the same verdict.
+fn verdict_lines(verdicts: &[(&str, CertificateVerdict)]) -> Vec<String> {
+    let mut groups: Vec<(&CertificateVerdict, BTreeSet<&str>)> = Vec::new();
+    for (host, verdict) in verdicts {
+        match groups.iter_mut().find(|(known, _)| *known == verdict) {
+            Some((_, hosts)) => hosts.extend([*host]),
+            None => groups.push((verdict, [*host].into())),
         }
-        (Ok(()), _) => format!("{host} has a trusted certificate"),
-        (Err(_), Some(reason)) if has_failed => {
-            format!("warning: {host} has no trusted certificate: {reason}\nhint: fix the cause, and apply again")
+    }
+    groups.retain(|(_, hosts)| hosts.len() > HOSTS_LISTED_MAX);
+
+    let single = verdicts.iter().filter(|(_, verdict)| groups.iter().all(|(grouped, _)| *grouped != verdict));
+    let mut lines: Vec<String> = single.map(|(host, verdict)| verdict.line(&format!("{host} has"))).collect();
+
+    // Several Ingresses may share a host and its certificate.
+    let mut seen = BTreeSet::new();
+    lines.retain(|line| seen.insert(line.clone()));
+
+    lines.extend(groups.iter().map(|(verdict, hosts)| verdict.line(&format!("{} have", abridged(hosts, 3)))));
+    lines
+}
+
+impl CertificateVerdict {
+    fn of(certificate: &SiteCertificate, verified: Result<(), String>) -> CertificateVerdict {
+        let has_failed = certificate.progress == CertificateProgress::Failed;
+        match (verified, certificate.reason.clone()) {
+            (Ok(()), Some(reason)) if has_failed => CertificateVerdict::NotRenewed(reason),
+            (Ok(()), _) => CertificateVerdict::Trusted,
+            (Err(_), Some(reason)) if has_failed => CertificateVerdict::Failed(reason),
+            (Err(rejection), reason) => CertificateVerdict::Untrusted(reason.unwrap_or(rejection)),
         }
-        (Err(rejection), reason) => {
-            format!("{host} has no trusted certificate: {}", reason.as_ref().unwrap_or(&rejection))
+    }
+
+    /// `start` has the hosts and their verb.
+    fn line(&self, start: &str) -> String {
+        match self {
+            CertificateVerdict::Trusted => format!("{start} a trusted certificate"),
+            CertificateVerdict::NotRenewed(reason) => {
+                format!("warning: {start} a trusted certificate, but not its replacement: {reason}")
+            }
+            CertificateVerdict::Untrusted(reason) => format!("{start} no trusted certificate: {reason}"),
+            CertificateVerdict::Failed(reason) => {
+                format!("warning: {start} no trusted certificate: {reason}\nhint: fix the cause, and apply again")
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_hosts_with_one_verdict_share_a_line_that_hides_no_other() {
+        let hosts: Vec<String> = (100..400).map(|number| format!("s{number}.test")).collect();
+        let mut verdicts: Vec<_> = hosts.iter().map(|host| (host.as_str(), CertificateVerdict::Trusted)).collect();
+        for _ in 0..2 {
+            verdicts.push(("new.test", CertificateVerdict::Untrusted("it is ordered".to_owned())));
+        }
+
+        let expected = [
+            "new.test has no trusted certificate: it is ordered",
+            "s100.test, s101.test, s102.test and 297 more have a trusted certificate",
+        ];
+        assert_eq!(verdict_lines(&verdicts), expected);
     }
 }
