@@ -12,8 +12,8 @@ use copepod_base::lock;
 use tokio::{sync::Notify, time::timeout};
 
 /// Servers close a connection after 15 s without a request. One that is used just then fails, and nobody knows whether
-/// its request was carried out.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+/// its request was carried out. The time is long enough for the connections of a deploy to outlast a short build.
+const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a request waits for a connection that is in use. A nearby server answers several requests in the time of
 /// one TLS handshake. For a distant server, this is much less than a round trip.

@@ -20,8 +20,11 @@ use tracing::debug;
 
 use super::{SharedWork, dockerfile::FinalBase, engine::EngineImage, pieces::PieceSender, upload::ImageUpload};
 
-/// How long a registry may take to list the layers, and how long a download may stall.
+/// How long a push waits for a registry to list the layers, or for a download that has stalled.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A push does not wait for a registry that has been silent for this long, counting the time of the build.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A download's speed means nothing before this time. It is also allowed to take this much longer than a push.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -66,7 +69,8 @@ impl<'a> BasePull<'a> {
     /// Returns the layers that the node has pulled, or is still pulling.
     pub async fn promised_layers(&self) -> Vec<VerifiedLayer> {
         let mut state = self.state.clone();
-        let _ = timeout_at((self.began + REGISTRY_TIMEOUT).into(), state.wait_for(Option::is_some)).await;
+        let deadline = (Instant::now() + REGISTRY_TIMEOUT).min(self.began + LISTING_TIMEOUT);
+        let _ = timeout_at(deadline.into(), state.wait_for(Option::is_some)).await;
 
         let Some(ObservedPull { report, .. }) = state.borrow().clone() else { return Vec::new() };
         let has_ended = state.has_changed().is_err();

@@ -51,7 +51,7 @@ const UNANNOUNCED_BYTES_MAX: u64 = 4 << 20;
 const PREFETCHED_LAYERS: usize = 2;
 
 /// Less than half the time for which the client keeps an idle connection. A new one costs two round trips.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The pushes of one command.
 pub struct ImagePush<'a> {
