@@ -9,6 +9,7 @@ A page has these steps:
 - A block whose first line is `# PATH` is written to that file. If it is a `diff` block, it edits the file. A line with
   only `…` separates its changes.
 - `<!-- test: COMMAND -->` does what the page describes in words, or checks what it claims.
+- `<!-- test: table -->` runs the commands in the last column of the table that follows.
 
 The working directory and variables last from one command to the next. Commands have no terminal.
 """
@@ -27,7 +28,7 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 # Pages and commands that do not run here, with the reasons. Neither does the workflow in teammates.md, which needs
-# GitHub. Commands within sentences and tables are only parsed, by cli/src/documented_commands.rs.
+# GitHub. Other commands in sentences and tables are only parsed, by cli/src/documented_commands.rs.
 PAGES_LEFT_OUT = {
     "django": "tests/src/cluster/workloads/django.rs runs it",
     "upgrade": "it needs two versions",
@@ -72,7 +73,7 @@ VARYING = [
     r"(?<=\w-)([a-z0-9]{8,10}-)?[b-df-hj-np-tv-z2-9]{5}\b",  # the random parts of pod names
     r"\d{8}T[\d.]+Z-\w+",  # backup IDs
     r"\d{4}-\d\d-\d\d([T ][\d:.]+Z?)?|\b\d\d:\d\d(:\d\d)?\b",  # times
-    r"\b(\d+(\.\d+)? ?(ms|s|m|h|d|%|[KMG]iB?|bytes?|files?|objects?))+(?!\w)",  # quantities
+    r"\b(\d+(\.\d+)? ?(ms|s|m|h|d|%|[KMG]iB?|bytes?|files?|objects?))+(?![\w=])",  # quantities
     r"\b[0-9a-f]{6,}\b",  # commits, digests and IDs
     r"\b10\.(244|96)\.\d+\.\d+",  # addresses of pods and Services
     r"(?<!\d\.)\b\d+\.\d+\.\d+\b(?!\.\d)",  # Copepod's version
@@ -121,11 +122,20 @@ def console_commands(block: list[str], start: int) -> list[Command]:
     return commands
 
 
+def table_commands(text: str, start: int) -> list[Command]:
+    """Returns the command in the last column of each row of the table at the beginning of the text."""
+    first_row = start + 4
+    rows = text.strip().split("\n\n")[0].splitlines()[2:]
+    return [Command(line, row.split("`")[-2]) for line, row in enumerate(rows, first_row)]
+
+
 def steps(page: str) -> Iterator[Command | File]:
     for found in re.finditer(r"^```(\w+)\n(.*?)^```$|^<!-- test: (.*?) -->$", page, re.MULTILINE | re.DOTALL):
         language, body, hidden = found.groups()
         line = page.count("\n", 0, found.start()) + 1
-        if hidden:
+        if hidden == "table":
+            yield from table_commands(page[found.end() :], line)
+        elif hidden:
             yield Command(line, hidden)
         elif language == "console":
             yield from console_commands(body.splitlines(), line)

@@ -1,11 +1,15 @@
-"""Stands in for an S3 store, an ntfy server and a heartbeat service: `services.py ADDRESS CERTIFICATE KEY`.
+"""Stands in for an S3 store, an ntfy server, a heartbeat service and a log collector.
 
-It keeps objects in memory and checks no signature. The tests of the backup crate cover the S3 protocol.
+Usage: `services.py ADDRESS CERTIFICATE KEY`. It keeps objects in memory and checks no signature. The tests of the backup
+crate cover the S3 protocol. The collector accepts syslog over TLS (RFC 5425), and appends it to `~/.collected`.
 """
 
 import ssl
 import sys
+import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from socketserver import StreamRequestHandler, ThreadingTCPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
 
@@ -69,10 +73,28 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
+class SyslogHandler(StreamRequestHandler):
+    def handle(self) -> None:
+        # Each message follows its length and a space.
+        length = b""
+        while byte := self.rfile.read(1):
+            length += byte
+            if byte == b" ":
+                with (Path.home() / ".collected").open("ab") as collected:
+                    collected.write(self.rfile.read(int(length)))
+                length = b""
+
+
 def main() -> None:
     address, certificate, key = sys.argv[1:]
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
+
+    ThreadingTCPServer.allow_reuse_address = True
+    collector = ThreadingTCPServer((address, 6514), SyslogHandler)
+    collector.socket = tls.wrap_socket(collector.socket, server_side=True, do_handshake_on_connect=False)
+    threading.Thread(target=collector.serve_forever, daemon=True).start()
+
     server = ThreadingHTTPServer((address, 443), Handler)
     # A machine that loses power during a handshake must not block the other clients.
     server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)

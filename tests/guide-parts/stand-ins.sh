@@ -1,4 +1,5 @@
-# Provides what a reader of the guide has: a checkout, an image builder, DNS records, registries, a bucket and an ntfy server.
+# Provides what a reader of the guide has: a checkout, an image builder, DNS records, registries, a bucket, an ntfy server
+# and a log collector.
 # shellcheck shell=sh disable=SC2154 # tests/guide sets the shared variables.
 set -eu
 
@@ -66,6 +67,15 @@ provide point-name <<END
 curl -fsS -d "{\\"host\\": \\"\$1\\"}" http://127.0.0.1:8055/clear-a
 curl -fsS -d "{\\"host\\": \\"\$1\\", \\"addresses\\": [\\"\$2\\"]}" http://127.0.0.1:8055/add-a
 END
+# `collected COUNT PATTERN` waits until the collector has at least so many matching lines.
+provide collected <<'END'
+deadline=$(($(date +%s) + 120))
+until [ "$(grep -c -e "$2" ~/.collected)" -ge "$1" ]; do
+    [ "$(date +%s)" -lt "$deadline" ] || exit 1
+    sleep 0.5
+done
+END
+: > home/.collected
 
 mkdir home/copepod
 tar -C "$tests/.." -c Cargo.toml .ci manifests | tar -C home/copepod -x
@@ -73,6 +83,7 @@ printf '[user]\nname = Ada\nemail = ada@example.org\n[init]\ndefaultBranch = mai
 
 # One certificate serves all stand-ins. The laptop and the machines trust its CA.
 names=DNS:registry-1.docker.io,DNS:registry.example.org,DNS:s3.example.org,DNS:ntfy.example.org,DNS:ping.example.org
+names=$names,DNS:logs.example.org
 succeeds openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=internet \
     -CA directory-ca.pem -CAkey directory-ca.key -addext basicConstraints=CA:FALSE \
     -addext "subjectAltName=$names" -keyout internet.key -out internet.pem
@@ -83,8 +94,8 @@ for name in $machines; do
     inside "$name" mount -t tmpfs -o mode=700 machine /root
 done
 
-for host in www.$site staging.example.org; do point_name "$host" m1; done
-for host in s3 ntfy ping; do add_name $host.example.org 198.51.100.3; done
+for host in www.$site staging.example.org blog.example.org; do point_name "$host" m1; done
+for host in s3 ntfy ping logs; do add_name $host.example.org 198.51.100.3; done
 on_laptop python3 "$tests/guide-parts/services.py" 198.51.100.3 internet.pem internet.key > services.log 2>&1 &
 wait_until "the bucket answers" on_laptop curl -sS https://s3.example.org/
 
@@ -124,6 +135,23 @@ END
 chmod +x images/debian/bin/apt-get images/debian/usr/local/bin/printenv
 cp images/debian/usr/local/bin/printenv images/postgres/usr/local/bin/
 
+# rsyslog comes from the downloaded packages, or else from this machine.
+mkdir shipper
+for package in "$SHIPPER_PACKAGES"/*.deb; do
+    [ ! -e "$package" ] || dpkg-deb --extract "$package" shipper
+done
+libraries=usr/lib/$(cc -print-multiarch)
+mkdir -p images/debian/usr/sbin "images/debian/$libraries/rsyslog" images/debian/etc/ssl/certs
+modules=$(printf "$libraries/rsyslog/%s.so " imfile lmnet lmnetstrms lmnsd_gtls lmnsd_ptcp lmregexp lmtcpclt lmzlibw)
+# glibc loads libgcc when a thread ends.
+for file in usr/sbin/rsyslogd $modules "$libraries/libgcc_s.so.1"; do
+    cp "shipper/$file" "images/debian/$file" 2> /dev/null || cp "/$file" "images/debian/$file"
+    LD_LIBRARY_PATH=$work/shipper/$libraries ldd "images/debian/$file" | sed -n 's/.*=> \(.*\) (.*/\1/p' |
+        xargs -r cp -L -t "images/debian/$libraries"
+done
+cp directory-ca.pem images/debian/etc/ssl/certs/ca-certificates.crt
+
+commit_image docker.io/library/python:3.12-slim images/python
 commit_image docker.io/library/debian:12-slim images/debian
 commit_image postgres images/postgres --entrypoint '["entrypoint"]' --cmd postgres --stop-signal SIGINT \
     --volume /var/lib/postgresql/data --port 5432

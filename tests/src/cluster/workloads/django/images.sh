@@ -41,10 +41,10 @@ mkdir -p nginx/etc/nginx nginx/var/lib/nginx nginx/var/log/nginx
 ln -s /dev/null nginx/var/log/nginx/access.log
 
 programs=$(find /usr/lib/postgresql -maxdepth 2 -name bin | sort -V | tail -1)
-copy postgres "$programs"/{postgres,initdb,pg_isready,pg_dump,psql} "${programs%/bin}"/lib/{plpgsql,dict_snowball}.so
+copy postgres "$programs"/{postgres,initdb,pg_isready,pg_dump,pg_restore,psql} "${programs%/bin}"/lib/{plpgsql,dict_snowball}.so
 shared=/usr/share/postgresql/$(basename "${programs%/bin}")
 tar -c --exclude={man,extension/'[a-o]*'} -h "$shared" /usr/share/zoneinfo/UTC 2>/dev/null | tar -C postgres -x
-for program in postgres initdb pg_isready pg_dump psql; do ln -s "$programs/$program" postgres/usr/local/bin/; done
+for program in postgres initdb pg_isready pg_dump pg_restore psql; do ln -s "$programs/$program" postgres/usr/local/bin/; done
 mkdir -p postgres/var/lib/postgresql/data postgres/var/run/postgresql
 chmod 1777 postgres/var/run/postgresql
 cat >postgres/usr/local/bin/entrypoint <<'END'
