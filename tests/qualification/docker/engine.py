@@ -129,7 +129,7 @@ def write_configuration(
     directory: Path, http_registries: tuple[str, ...], has_containerd_store: bool, certificates: Path | None
 ) -> None:
     hosts = [f"unix://{directory}/docker.sock"]
-    daemon = {
+    daemon: dict[str, object] = {
         "hosts": hosts,
         "group": "root",
         "data-root": f"{directory}/data",
