@@ -300,9 +300,8 @@ impl<'a> VolumeSaver<'a> {
         let spent = self.hook_times.entry(namespace.to_owned()).or_default();
         *spent = spent.saturating_add(Duration::from_millis(hook_millis));
 
+        group.pause_millis = pause_millis.or(group.pause_millis);
         if let Some(millis) = captured_after_millis {
-            group.pause_millis = pause_millis;
-
             // A copy with a date in the future would be preferred to all later ones.
             let taken = group.answered.checked_add(Duration::from_millis(millis)).ok();
             group.taken = taken.filter(|taken| *taken <= Timestamp::now());

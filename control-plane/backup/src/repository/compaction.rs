@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 
 use copepod_archive::PackId;
 
-/// One in so many bytes of a backup is a block that was moved. With random writes, a pack is then given up when a fifth of
+/// One in so many bytes of a backup is a block that was moved. With random writes, a pack is then given up when a sixth of
 /// it is in use.
-const MOVED_SHARE: u64 = 5;
+const MOVED_SHARE: u64 = 6;
 
 /// A backup may always move so much, and one part in `IDLE_SHARE` of the blocks, which is less than its tree takes.
 const MOVED_BYTES_MIN: u64 = 1 << 20;

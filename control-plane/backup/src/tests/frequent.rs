@@ -66,6 +66,31 @@ fn a_file_that_is_rewritten_in_place_costs_only_its_changed_blocks() {
 }
 
 #[test]
+fn a_database_that_is_found_rewritten_only_at_the_capture_keeps_its_blocks() {
+    let mut cluster = Cluster::new();
+    let repository = cluster.repository();
+    let table = cluster.path("a/table");
+    fs::write(&table, noise(4 << 20)).unwrap();
+    update_rows(&table, [100]);
+    cluster.node = Some(database_node());
+    cluster.save(&repository);
+
+    cluster.node = Some(Arc::new(|root, link| {
+        let limit = StagingLimit::Temporary(u64::MAX);
+        let copies = StagingDirectory::create(root.with_file_name("copies"), &CopyDisk::dedicated(root), limit)?;
+        let mut snapshot = TreeSnapshot::new(root, vec![copies], negotiate(link, false)?)?;
+        link.send(&ArchiveRecord::End)?;
+        snapshot.capture(true, &|| Ok(()))?;
+        snapshot.send(link, true)?;
+        link.send(&ArchiveRecord::End)
+    }));
+    update_rows(&table, [100, 3 << 20]);
+    let (id, report) = cluster.save(&repository);
+    assert_eq!(report.volumes[0].n_new_bytes / BLOCK_BYTES, 2);
+    assert_eq!(read(&repository, &id).unwrap(), present(&cluster));
+}
+
+#[test]
 fn the_packs_of_a_database_expire_although_some_of_their_blocks_never_change() {
     const N_BLOCKS: u64 = 128;
 

@@ -132,7 +132,7 @@ fn no_pack_goes_that_a_backup_took_over_from_a_manifest_that_a_second_prune_dele
         fs::remove_file(root.join("backups").join(parent)).unwrap();
     };
     // After the first look for running backups, and before the manifests are read.
-    let pruner = BackupRepository::open(InterruptedStore::at(&path, "list backups", 2, meanwhile), None).unwrap();
+    let pruner = BackupRepository::open(InterruptedStore::at(&path, "list backups", 1, meanwhile), None).unwrap();
     assert!(pruner.delete(&[], Timestamp::now()).unwrap().is_put_off);
     assert_eq!(cluster.packs().len(), n_packs);
 }

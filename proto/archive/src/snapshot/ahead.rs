@@ -181,14 +181,12 @@ impl AheadWalk<'_> {
     }
 
     fn examine(&mut self, file: &File, metadata: &Metadata) -> io::Result<Option<InPlaceFile>> {
+        let found = FileStatus::from(metadata);
+        let may_be_rewritten = is_modified_late(metadata) || has_pages(&found) && !self.in_place.is_empty();
+
         // This may read a large file, during which the receiver must not time out.
         let mut keep_going = || (self.check)().and_then(|()| self.sender.keep_alive());
-        InPlaceFile::examine(
-            (file, &metadata.into()),
-            is_modified_late(metadata),
-            &self.snapshot.known,
-            &mut keep_going,
-        )
+        InPlaceFile::examine((file, &found), may_be_rewritten, &self.snapshot.known, &mut keep_going)
     }
 }
 

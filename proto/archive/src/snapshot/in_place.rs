@@ -5,8 +5,9 @@
 //! be stable. It therefore rests on what the repository has of the file:
 //!
 //! 1. A file of which the repository has blocks keeps them.
-//! 2. A file that consists of pages, and was modified long after its creation, gets blocks.
-//! 3. Any other file that was modified that late gets them if chunks after a change are still at their old offsets.
+//! 2. A file that consists of pages gets blocks if it was modified long after its creation, or follows a file with blocks.
+//!    A database creates indexes and log segments quickly, and rewrites them only later.
+//! 3. Any other file that was modified late gets them if chunks after a change are still at their old offsets.
 
 use std::{
     fs::{File, Metadata},
@@ -71,6 +72,14 @@ pub(super) fn is_modified_late(file: &Metadata) -> bool {
     file.created().ok().is_none_or(|created| modified > created + REWRITTEN_AFTER)
 }
 
+/// Returns the size of the blocks that the repository has of a file, if it has any.
+pub(super) fn stored_block_size(file: &File, size: u64, known: &KnownIds) -> Option<u64> {
+    if size < BLOCKWISE_BYTES_MIN {
+        return None;
+    }
+    BLOCK_SIZES.into_iter().find(|block_bytes| has_known_blocks(file, size, *block_bytes, known))
+}
+
 /// A changed file that is stored in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InPlaceFile {
@@ -79,20 +88,20 @@ pub(super) struct InPlaceFile {
 }
 
 impl InPlaceFile {
-    /// Returns `None` for a file that is cut by content. `is_modified_late` is the result of that function.
+    /// Returns `None` for a file that is cut by content. `may_be_rewritten` is false for a file that was written once.
     pub fn examine(
         (file, found): (&File, &FileStatus),
-        is_modified_late: bool,
+        may_be_rewritten: bool,
         known: &KnownIds,
         check: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<Option<InPlaceFile>> {
-        if found.space() < BLOCKWISE_BYTES_MIN || !(is_modified_late || has_pages(found)) {
+        if found.space() < BLOCKWISE_BYTES_MIN || !(may_be_rewritten || has_pages(found)) {
             return Ok(None);
         }
 
-        let stored_block_bytes = BLOCK_SIZES.into_iter().find(|size| has_known_blocks(file, found.size, *size, known));
+        let stored_block_bytes = stored_block_size(file, found.size, known);
         let is_in_place = stored_block_bytes.is_some()
-            || is_modified_late && (has_pages(found) || has_changes_in_place(file, found.size, known, check)?);
+            || may_be_rewritten && (has_pages(found) || has_changes_in_place(file, found.size, known, check)?);
         Ok(is_in_place.then_some(InPlaceFile { stored_block_bytes }))
     }
 

@@ -2,7 +2,9 @@
 
 use std::{fs::File, io, path::Path};
 
-use super::{BlockwiseFiles, FileBlock, KeptContent, KeptFile, TreeSnapshot, blocks::send_in_blocks};
+use super::{
+    BlockwiseFiles, FileBlock, KeptContent, KeptFile, TreeSnapshot, blocks::send_in_blocks, in_place::stored_block_size,
+};
 use crate::{
     ArchiveRecord, TreeEntry, TreeEntryKind, TreeExtractor, VolumeLink, about,
     checker::shown,
@@ -112,7 +114,7 @@ impl TreeSnapshot {
             match (&mut record, kept) {
                 (ArchiveRecord::Entry(entry), Some(kept)) => {
                     path.push(entry.name.clone());
-                    let change = self.send_file(&mut sender, entry.clone(), kept, &path[1..]);
+                    let change = self.send_file(&mut sender, entry.clone(), kept, &path[1..], deduplicates);
                     self.check_kept()?;
                     kept.staged().into_iter().for_each(|copy| self.remove(copy));
                     if let Some(what) = change? {
@@ -141,6 +143,7 @@ impl TreeSnapshot {
         mut entry: TreeEntry,
         kept: KeptFile,
         path: &[Vec<u8>],
+        deduplicates: bool,
     ) -> io::Result<Option<&'static str>> {
         let is_same = |file: &File| file.metadata().is_ok_and(|found| fingerprint(&found) == kept.version);
         let (file, is_as_kept) = match kept.content {
@@ -158,10 +161,14 @@ impl TreeSnapshot {
         if let TreeEntryKind::File { fingerprint, .. } = &mut entry.kind {
             *fingerprint = (kept.is_settled && is_as_kept).then_some(kept.version);
         }
-        if let (Some(file), Some(kib), TreeEntryKind::File { size, .. }) = (&file, kept.block_kib, &entry.kind) {
-            let size = *size;
+
+        // A file that began to change only after the others were sent ahead must keep its blocks too.
+        let size = if let TreeEntryKind::File { size, .. } = entry.kind { size } else { 0 };
+        let stored = || stored_block_size(file.as_ref().filter(|_| deduplicates)?, size, &self.known);
+        let block_bytes = kept.block_kib.map(|kib| u64::from(kib) << 10).or_else(stored);
+        if let (Some(file), Some(block_bytes)) = (&file, block_bytes) {
             sender.send_entry(entry)?;
-            send_in_blocks(sender, file, size, u64::from(kib) << 10)?;
+            send_in_blocks(sender, file, size, block_bytes)?;
         } else if file.is_some() || is_as_kept || entry.inode != 0 {
             // Other names of a file that is gone still refer to its entry.
             sender.send(ArchiveRecord::Entry(entry), file.as_ref())?;

@@ -41,8 +41,7 @@ pub(super) fn by_time<'a>(
     for first in list.items.iter().filter(|copy| claims.first() == Some(&copy.claim)) {
         let id = &first.id;
         let Some(copies) = copies_in(list, claims, id) else { continue };
-        // Lists print whole seconds, and a printed time must select its backup.
-        if at.is_some_and(|at| copies.iter().any(|copy| copy.taken.as_second() > at.as_second())) {
+        if at.is_some_and(|at| copies.iter().any(|copy| is_after(copy.taken, at))) {
             continue;
         }
 
@@ -104,9 +103,24 @@ fn predecessor_note(list: &VolumeBackupList, chosen: &ClaimBackup) -> Option<Str
     Some(format!("an earlier PVC had the name {}; for its data use --id {}", chosen.claim, predecessor.id))
 }
 
+/// Lists print whole seconds, and a printed time must select its backup. A time with a fraction, as in a database's log, is
+/// exact, because a backup from later in that second may contain the mistake.
+fn is_after(taken: Timestamp, at: Timestamp) -> bool {
+    if at.subsec_nanosecond() == 0 { taken.as_second() > at.as_second() } else { taken > at }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_with_a_fraction_selects_no_later_backup_of_its_second() {
+        for (nanoseconds, expected) in [(0, "5"), (499, "3"), (500, "5")] {
+            let list = list("a5 a3");
+            let chosen = by_time(&list, &["a".to_owned()], Timestamp::new(5, nanoseconds).ok());
+            assert_eq!(chosen.ok().map(|chosen| chosen.copies[0].id.as_str()), Some(expected), "{nanoseconds}");
+        }
+    }
 
     /// Each word is a PVC, the second in which its backup was taken, and perhaps a flaw.
     fn list(words: &str) -> VolumeBackupList {
