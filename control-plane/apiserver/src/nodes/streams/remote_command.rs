@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
 use bytes::Bytes;
 use copepod_api::Status;
-use copepod_transport::STREAM_MESSAGE_BYTES;
+use copepod_transport::{STREAM_MESSAGE_BYTES, page_offset};
 use futures::{
     SinkExt, StreamExt,
     stream::{SplitSink, SplitStream},
@@ -113,7 +113,8 @@ async fn down(
 /// Sends a frame in pieces, because the queues on the way count frames.
 pub async fn send(to_node: &mut (impl futures::Sink<ChannelFrame> + Unpin), mut frame: ChannelFrame) -> bool {
     loop {
-        let data = frame.data.split_to(frame.data.len().min(STREAM_MESSAGE_BYTES));
+        // This copy is faster than gRPC's would be from the start of the WebSocket's buffer.
+        let data = page_offset::concat(&[&frame.data.split_to(frame.data.len().min(STREAM_MESSAGE_BYTES))]);
         if to_node.send(ChannelFrame { channel: frame.channel, data }).await.is_err() {
             return false;
         }
