@@ -3,6 +3,7 @@
 use std::{
     io::{self, Read},
     path::Path,
+    time::{Duration, Instant},
 };
 
 use copepod_archive::{
@@ -12,8 +13,10 @@ use copepod_archive::{
 
 use crate::{SavedImage, SavedVolume};
 
-/// So much is sent in vain at most when the node's disk is full.
+/// A checkpoint finds out that the node has failed, but the transfer stands still until it is answered. So the next one
+/// follows after both this much data and this much time.
 const CHECKPOINT_BYTES: usize = 32 << 20;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One backup, read from its beginning to its end. Any part may be skipped.
 pub trait BackupReader: Send {
@@ -93,14 +96,16 @@ pub fn send_volume(backup: &mut dyn BackupReader, link: &mut VolumeLink) -> io::
 /// Does what `send_volume` does, for the records of one tree.
 pub fn send_records(records: RecordSource<'_>, link: &mut VolumeLink) -> io::Result<TreeTotals> {
     let (mut checker, mut n_unconfirmed) = (TreeChecker::default(), 0);
+    let mut confirmed = Instant::now();
     loop {
         let record = records()?;
         let goes_on = checker.check(&record)?;
         if goes_on {
             n_unconfirmed += link.queue(&record)?;
         }
-        if n_unconfirmed > CHECKPOINT_BYTES || !goes_on {
+        if (n_unconfirmed > CHECKPOINT_BYTES && confirmed.elapsed() > CHECKPOINT_INTERVAL) || !goes_on {
             n_unconfirmed = 0;
+            confirmed = Instant::now();
             link.send(&ArchiveRecord::Checkpoint)?;
             match link.reader.read()? {
                 ArchiveRecord::Checkpoint if goes_on => (),
