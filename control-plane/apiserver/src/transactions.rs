@@ -12,7 +12,7 @@ mod releases;
 mod request;
 mod usage;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{extract::Request as HttpRequest, response::Response};
 use copepod_api::{
@@ -25,7 +25,7 @@ use copepod_api::{
         TxnPurpose,
         refusals::{TXN_TOO_LARGE, combine_refusals},
     },
-    resource::PERSISTENT_VOLUME_CLAIMS,
+    resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, SECRETS},
     stored_value,
     transactions::{AppliedChange, ApplyResponse, ApplyResult, ServerLimits},
     volume_copies::VolumeRecord,
@@ -64,6 +64,20 @@ const RELEASE_BYTES_MAX: usize = 24 << 20;
 
 /// What an undo sends for an object in addition to its content and its name.
 const UNDO_OVERHEAD_BYTES: usize = 512;
+
+/// The ConfigMaps and Secrets that a transaction has left the same to the byte. They are most of a large project, so the
+/// later passes over that transaction skip them.
+#[derive(Default)]
+struct UntouchedData(BTreeSet<Key>);
+
+impl UntouchedData {
+    fn remove_from(&self, requests: &mut Vec<Request>) {
+        requests.retain(|request| {
+            !matches!(request.action, RequestAction::Patch { patch: Patch::Apply(_) })
+                || !self.0.contains(&request.target.key())
+        });
+    }
+}
 
 /// What a route beside the Kubernetes API is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -165,25 +179,38 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
 
     let acceptance = Acceptance::of_query(uri.query()).unwrap_or_default();
     let mut accepted = Vec::new();
+    let mut untouched = UntouchedData::default();
     let mut results;
     if is_dry_run || release.is_some() {
-        results = submit(front, &view, requests.clone(), is_dry_run).await?;
+        results = submit(front, &view, requests.clone(), is_dry_run, &mut untouched).await?;
         accepted = review::after_dry_run(front, &acceptance, authorizer.clone(), requests, &results, restored).await?;
     } else {
         review::before_submit(front, &acceptance, &mut requests, restored).await?;
-        results = submit(front, &view, requests, is_dry_run).await?;
+        results = submit(front, &view, requests, is_dry_run, &mut untouched).await?;
     }
 
     let release = match release {
         Some(draft) => {
-            releases::start(front, draft, authorizer, (&keys, &mut results), &mut foreign, accepted, is_dry_run).await?
+            releases::start(
+                front,
+                draft,
+                authorizer,
+                (&keys, &mut results, &untouched),
+                &mut foreign,
+                accepted,
+                is_dry_run,
+            )
+            .await?
         }
         None => None,
     };
     warn_of_foreign_writes(&mut results, foreign);
     results.extend(kept.iter().map(|key| ApplyResult::new(key, AppliedChange::Kept)));
     let loss_warnings = match loss_warnings.filter(|_| results.iter().any(ApplyResult::is_change)) {
-        Some(warnings) => warnings.collect().await,
+        Some(mut warnings) => {
+            untouched.remove_from(&mut warnings.requests);
+            warnings.collect().await
+        }
         None => Vec::new(),
     };
     Ok(response::value(200, &json!(ApplyResponse { results, release, loss_warnings }), Encoding::Json))
@@ -218,6 +245,7 @@ async fn submit(
     view: &View,
     requests: Vec<Request>,
     shows_fields: bool,
+    untouched: &mut UntouchedData,
 ) -> StatusResult<Vec<ApplyResult>> {
     let targets: Vec<(RequestTarget, bool)> =
         requests.iter().map(|it| (it.target.clone(), review::is_deletion(it))).collect();
@@ -226,8 +254,11 @@ async fn submit(
     let has_routes = targets.iter().any(|(target, _)| access_changes::is_route(&target.key()));
     let mut route_writes = Vec::new();
     for ((target, is_deletion), reply) in targets.iter().zip(replies) {
-        let (change, fields) =
-            if *is_deletion { (AppliedChange::Deleted, Vec::new()) } else { change(front, view, target, &reply).await };
+        let (change, fields) = if *is_deletion {
+            (AppliedChange::Deleted, Vec::new())
+        } else {
+            change(front, view, target, &reply, untouched).await
+        };
         // The server may have generated the name.
         let key = reply.object.as_ref().filter(|_| target.name.is_empty()).map_or(target.key(), |it| it.key.clone());
         if target.name.is_empty() {
@@ -355,6 +386,7 @@ async fn change(
     view: &View,
     target: &RequestTarget,
     reply: &WriteResponse,
+    untouched: &mut UntouchedData,
 ) -> (AppliedChange, Vec<FieldChange>) {
     if reply.created {
         return (AppliedChange::Created, Vec::new());
@@ -369,6 +401,7 @@ async fn change(
         return (AppliedChange::Configured, Vec::new());
     };
     if before == reply.body {
+        untouched.0.extend([CONFIG_MAPS, SECRETS].contains(&key.resource).then_some(key));
         return (AppliedChange::Unchanged, Vec::new());
     }
     let [before, after] = [&before, &reply.body].map(|text| stored_value(text));

@@ -29,7 +29,7 @@ pub struct LossWarnings {
     source: Arc<dyn DiagnosticsSource>,
     authorizer: Authorizer,
     user: User,
-    requests: Vec<Request>,
+    pub requests: Vec<Request>,
 }
 
 impl LossWarnings {

@@ -14,7 +14,7 @@ use copepod_releases::{ConfigRestart, ReleaseDraft, ReleaseStart, RestartMethod,
 use copepod_store::View;
 
 use super::{
-    blocking,
+    UntouchedData, blocking,
     request::{ClientTxnRequests, access_to, authorize_all},
 };
 use crate::{auth::authorization::Authorizer, frontend::ApiFrontend, nodes::image_digests, objects::write};
@@ -60,11 +60,11 @@ pub async fn replace_gone_images(
 }
 
 /// `results` are those of the dry run, by `keys`. Corrects them, and returns what the answer says of the release.
-pub async fn start(
+pub(super) async fn start(
     front: &ApiFrontend,
     draft: ReleaseDraft,
     authorizer: Authorizer,
-    (keys, results): (&[Key], &mut Vec<ApplyResult>),
+    (keys, results, untouched): (&[Key], &mut Vec<ApplyResult>, &UntouchedData),
     foreign: &mut Vec<(usize, ForeignWrite)>,
     accepted: Vec<String>,
     is_dry_run: bool,
@@ -95,7 +95,7 @@ pub async fn start(
         Ok(Some((start, removals)))
     };
     let Some((
-        ReleaseStart { writes, records, number, title, is_new, deferred, restarts, warnings: of_records },
+        ReleaseStart { mut writes, records, number, title, is_new, deferred, restarts, warnings: of_records },
         mut removals,
     )) = blocking(plan).await?
     else {
@@ -118,6 +118,7 @@ pub async fn start(
         first.warnings.extend(of_records);
     }
 
+    untouched.remove_from(&mut writes);
     let n_writes = writes.len();
     let mut requests: Vec<Request> = writes.into_iter().chain(records).collect();
     if !is_dry_run && !requests.is_empty() {
