@@ -1,6 +1,6 @@
 //! Changes a Compose project without its directory: its variables, its file as a text, or its release.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{cell::RefCell, collections::BTreeMap, path::PathBuf};
 
 use copepod_api::{
     Status, StatusResult,
@@ -15,7 +15,7 @@ use copepod_project::{
     plan::{
         DeployPlan,
         rollback::plan_rollback,
-        variables::{list_variables, plan_pasted, plan_variables},
+        variables::{UnfinishedEdit, list_variables, plan_pasted, resume_variables},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -134,6 +134,7 @@ pub async fn change_variables(
     checkout: &ProjectCheckout,
     mode: ChangeMode,
 ) -> CliResult<ChangeOutcome> {
+    let unfinished = RefCell::new(UnfinishedEdit::default());
     let plan = gather::decide(client, |facts| {
         let mut own = checkout.compose.first();
         if own.is_some() {
@@ -144,7 +145,7 @@ pub async fn change_variables(
             };
             own.take_if(|_| here.is_none_or(|here| here.project != project));
         }
-        plan_variables(namespace, project, edit, own, facts)
+        resume_variables(namespace, project, edit, own, facts, &mut unfinished.borrow_mut())
     });
     submit(client, plan.await?, mode).await
 }

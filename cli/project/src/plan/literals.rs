@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
     compose::{PROJECT_LABEL, SERVICE_LABEL, pod_template},
-    json::{list_at, text_at},
+    json::{find_text, list_at, text_at},
 };
 use copepod_compose::{ContainerValue, container_values};
 use serde::Serialize;
@@ -58,7 +58,19 @@ fn predecessor<'a>(workload: &Value, live: &'a [Value]) -> Option<&'a Value> {
     live.iter().filter(is_of_service).max_by_key(|it| it["metadata"]["name"] == workload["metadata"]["name"])
 }
 
+/// Returns the data of the Secrets in a container's `envFrom`, which is quicker to compare than to decode.
+fn env_data<'a>(container: &Value, objects: &'a [Value]) -> Vec<&'a Value> {
+    let secret = |name: &str| objects.iter().find(|it| it["kind"] == "Secret" && it["metadata"]["name"] == name);
+    let secrets = list_at(container, "envFrom").iter().filter_map(|it| secret(find_text(it, "secretRef.name")?));
+    secrets.map(|secret| &secret["data"]).collect()
+}
+
 fn of_container(running: &Value, live: &[Value], container: &Value, objects: &[Value]) -> Vec<LiteralChange> {
+    if running["env"].is_null() && container["env"].is_null() && env_data(running, live) == env_data(container, objects)
+    {
+        return Vec::new();
+    }
+
     let mut old = container_values(running, live);
     let new = container_values(container, objects);
 

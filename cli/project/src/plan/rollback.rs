@@ -244,8 +244,8 @@ impl ReleaseReplay {
         let selectors = [&before, &running].into_iter().flat_map(|services| image_variables(services).into_keys());
         let selectors: BTreeSet<String> = selectors.map(str::to_owned).collect();
 
-        let older = ReleaseSource { recording: older, stored: &restored.released_variables, services: &before };
-        let newer = ReleaseSource { recording: newer, stored: &current.released_variables, services: &running };
+        let older = ReleaseSource::new(older, &restored.released_variables, &before);
+        let newer = ReleaseSource::new(newer, &current.released_variables, &running);
         let variable_senders = newer.recording.variable_senders.clone();
         let (mut source, ambiguous) = VariableMerge { older, newer, selectors: &selectors }.run();
         source.variable_senders = variable_senders;

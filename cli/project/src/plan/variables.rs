@@ -11,7 +11,11 @@ use copepod_api::{
 };
 use copepod_compose::ComposeObject;
 
-use super::{DeployIntent, DeployPlan, conversion, plan};
+use super::{
+    DeployIntent, DeployPlan,
+    conversion::{self, ComposeConverter},
+    plan, plan_from,
+};
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
@@ -30,6 +34,14 @@ const NOTED_NAMES_MAX: usize = 3;
 /// The length of a variable's name, so that the note has room for them.
 const NAME_BYTES_MAX: usize = 128;
 
+/// What `resume_variables` keeps while its questions are answered.
+#[derive(Default)]
+pub struct UnfinishedEdit {
+    /// The edited project, and warnings.
+    edited: Option<(ProjectInput, Vec<String>)>,
+    converter: Option<ComposeConverter>,
+}
+
 /// Plans a release with edited variables and the images of the live release. A `checkout` of the project may name env
 /// files that no release has yet.
 pub fn plan_variables(
@@ -39,12 +51,29 @@ pub fn plan_variables(
     checkout: Option<&ProjectInput>,
     facts: &ProjectFacts,
 ) -> Decided<DeployPlan> {
+    resume_variables(namespace, project, edit, checkout, facts, &mut UnfinishedEdit::default())
+}
+
+/// Does the same without repeating the work of earlier calls, which had the same arguments and fewer facts.
+pub fn resume_variables(
+    namespace: &str,
+    project: &str,
+    edit: &VariableEdit,
+    checkout: Option<&ProjectInput>,
+    facts: &ProjectFacts,
+    unfinished: &mut UnfinishedEdit,
+) -> Decided<DeployPlan> {
     for (name, value) in edit.entries() {
         check_variable(name, value)?;
     }
 
-    let stored = StoredProject::read(namespace, project, facts)?;
-    let (edited, warnings) = ProjectInput::edited(stored, edit, checkout)?;
+    let (edited, warnings) = match &unfinished.edited {
+        Some(known) => known.clone(),
+        None => {
+            let stored = StoredProject::read(namespace, project, facts)?;
+            unfinished.edited.insert(ProjectInput::edited(stored, edit, checkout)?).clone()
+        }
+    };
     let (Some(live), Some(_)) = (edited.stored.live().cloned(), &edited.stored.recording) else {
         return only_store(&edited.stored, warnings);
     };
@@ -55,7 +84,7 @@ pub fn plan_variables(
         refresh: TagRefresh::Nothing,
         ..DeployIntent::default()
     };
-    let mut plan = plan(&intent, &ProjectCheckout::of_compose(edited), facts)?;
+    let mut plan = plan_from(&intent, &ProjectCheckout::of_compose(edited), facts, &mut unfinished.converter)?;
     if let Some(order) = &mut plan.request.release {
         order.commit = live.spec.commit;
         order.note = note(&edit.entries().collect_map());

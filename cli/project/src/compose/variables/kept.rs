@@ -21,11 +21,14 @@ use crate::compose::{
 const MERGED_FILE: &str = "(kept variables)";
 
 /// What a release was made from, and the variables that its services got.
-#[derive(Clone, Copy)]
 pub struct ReleaseSource<'a> {
     pub recording: &'a ProjectRecording,
-    pub stored: &'a StoredVariables,
-    pub services: &'a VariablesByService,
+    stored: &'a StoredVariables,
+    services: &'a VariablesByService,
+    /// The recorded path of each env file, by its `file_key`.
+    paths: BTreeMap<String, &'a str>,
+    /// The names that each env file defines, by its path. They are looked up for every variable of every service.
+    names: BTreeMap<&'a str, BTreeSet<String>>,
 }
 
 pub struct VariableMerge<'a> {
@@ -72,7 +75,8 @@ impl VariableMerge<'_> {
     fn merged(&self, older: &str, newer: &str, is_needed: impl Fn(&str) -> bool) -> String {
         let code = lines_where(older, |name| self.is_code(name));
         let current = lines_where(newer, |name| !self.is_code(name));
-        let rest = lines_where(older, |name| !self.is_code(name) && !defines(newer, name) && is_needed(name));
+        let defined = defined_names(newer);
+        let rest = lines_where(older, |name| !self.is_code(name) && !defined.contains(name) && is_needed(name));
         code + &current + &rest
     }
 
@@ -138,10 +142,11 @@ impl VariableMerge<'_> {
         let mut ambiguous = BTreeSet::new();
         for (service, before) in self.older.services {
             let Some(running) = self.newer.services.get(service) else { continue };
+            let (old_references, new_references) = (references(before), references(running));
             for place in before.settings.keys() {
                 if let SettingPlace::Environment(name) = place
-                    && let Some((old_file, _)) = origin(before, name)
-                    && let Some((new_file, value)) = origin(running, name)
+                    && let Some((old_file, _)) = origin(before, &old_references, name)
+                    && let Some((new_file, value)) = origin(running, &new_references, name)
                     && !self.is_code(name)
                     && !self.newer.supplies(old_file, name)
                     && (self.older.is_variable(old_file, name) || self.newer.is_variable(new_file, name))
@@ -167,14 +172,24 @@ impl VariableMerge<'_> {
     }
 }
 
-impl ReleaseSource<'_> {
+impl<'a> ReleaseSource<'a> {
+    pub fn new(recording: &'a ProjectRecording, stored: &'a StoredVariables, services: &'a VariablesByService) -> Self {
+        let mut paths = BTreeMap::new();
+        let mut names = BTreeMap::new();
+        for (path, text) in &recording.env_files {
+            paths.entry(recording.file_key(path)).or_insert(path.as_str());
+            names.insert(path.as_str(), defined_names(text));
+        }
+        ReleaseSource { recording, stored, services, paths, names }
+    }
+
     /// Returns the recorded path of an env file, which may differ between checkouts.
     fn path_of(&self, file: &str) -> Option<&str> {
-        self.recording.env_files.keys().map(String::as_str).find(|path| self.recording.file_key(path) == file)
+        self.paths.get(file).copied()
     }
 
     fn has_line(&self, path: &str, name: &str) -> bool {
-        self.recording.env_files.get(path).is_some_and(|text| defines(text, name))
+        self.names.get(path).is_some_and(|names| names.contains(name))
     }
 
     /// Returns whether the shell or an untracked file has a value for `${NAME}`.
@@ -198,16 +213,20 @@ impl ReleaseSource<'_> {
 }
 
 /// Returns the env file from which a service gets a variable, or `None` for `${NAME}`, and the value.
-fn origin<'a>(service: &'a ServiceVariables, name: &str) -> Option<(Option<&'a str>, &'a str)> {
+fn origin<'a>(
+    service: &'a ServiceVariables,
+    references: &BTreeMap<&str, &'a str>,
+    name: &str,
+) -> Option<(Option<&'a str>, &'a str)> {
     let setting = service.settings.get(&SettingPlace::Environment(name.to_owned()));
     match setting.filter(|setting| setting.env_file.is_some()) {
         Some(setting) => Some((setting.env_file.as_deref(), setting.value.as_deref()?)),
-        None => Some((None, references(service).remove(name)?)),
+        None => Some((None, *references.get(name)?)),
     }
 }
 
-fn defines(text: &str, name: &str) -> bool {
-    env_file_entries(text).iter().any(|(own, _)| own == name)
+fn defined_names(text: &str) -> BTreeSet<String> {
+    env_file_entries(text).into_iter().map(|(name, _)| name).collect()
 }
 
 fn lines_where(text: &str, is_wanted: impl Fn(&str) -> bool) -> String {

@@ -93,7 +93,7 @@ impl TeamProject {
     fn restore_code(&mut self, target: &StoredProject) -> BTreeSet<String> {
         let services = [target, &self.stored].map(|project| released_services(project, false));
         let [older, newer] = [(target, &services[0]), (&self.stored, &services[1])].map(|(project, services)| {
-            ReleaseSource { recording: project.recording.as_ref().unwrap(), stored: &project.variables, services }
+            ReleaseSource::new(project.recording.as_ref().unwrap(), &project.variables, services)
         });
         let (source, ambiguous) = VariableMerge { older, newer, selectors: &["TAG".to_owned()].into() }.run();
 
