@@ -1,6 +1,6 @@
 //! Removes credentials from texts: whatever has the form of one, and whatever is stored in a Secret.
 
-use std::{ops::Range, sync::LazyLock};
+use std::{collections::BTreeSet, ops::Range, sync::LazyLock};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use copepod_api::secret_mask::{MaskedValue, SecretMask, replace_spans};
@@ -47,20 +47,16 @@ pub struct Redactor {
 impl Redactor {
     pub fn of(secrets: &[Value]) -> CliResult<Redactor> {
         let mut values = Vec::new();
-        for secret in secrets {
-            let data = secret["data"].as_object().into_iter().flatten();
-            let data = data.filter(|(key, _)| !is_public(secret, key));
-            for (key, encoded) in data.filter_map(|(key, value)| Some((key, value.as_str()?))) {
-                let value = MaskedValue::new(key, &STANDARD.decode(encoded).context("the data of a Secret")?);
+        for (key, encoded) in distinct_entries(secrets) {
+            let value = MaskedValue::new(key, &STANDARD.decode(encoded).context("the data of a Secret")?);
 
-                // A report goes to strangers, so it also loses the lines and keywords of files.
-                let lines = value.text.lines().filter(|line| line.trim().len() >= LINE_BYTES_MIN);
-                let words = CAPITAL_WORDS.find_iter(&value.text).map(|word| word.as_str());
-                let words = words.filter(|word| word.contains('_'));
-                let parts = lines.chain(words).chain(encoded.get(..ENCODED_PREFIX));
-                values.extend(parts.map(|part| MaskedValue::new(key, part.as_bytes())));
-                values.push(value);
-            }
+            // A report goes to strangers, so it also loses the lines and keywords of files.
+            let lines = value.text.lines().filter(|line| line.trim().len() >= LINE_BYTES_MIN);
+            let words = CAPITAL_WORDS.find_iter(&value.text).map(|word| word.as_str());
+            let words = words.filter(|word| word.contains('_'));
+            let parts = lines.chain(words).chain(encoded.get(..ENCODED_PREFIX));
+            values.extend(parts.map(|part| MaskedValue::new(key, part.as_bytes())));
+            values.push(value);
         }
         Ok(Redactor { secrets: Some(SecretMask::new(&values).context("redacting the report")?) })
     }
@@ -78,6 +74,16 @@ impl Redactor {
         }
         replace_spans(text, spans, |_| REDACTED.to_owned())
     }
+}
+
+/// Returns the keys and encoded values of Secrets, each once. The services of a project repeat the same variables.
+fn distinct_entries(secrets: &[Value]) -> BTreeSet<(&str, &str)> {
+    let mut entries = BTreeSet::new();
+    for secret in secrets {
+        let data = secret["data"].as_object().into_iter().flatten().filter(|(key, _)| !is_public(secret, key));
+        entries.extend(data.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?))));
+    }
+    entries
 }
 
 /// Returns where a text has the form of a credential, without the groups that are kept.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use copepod_api::{
     Gate, Object, Timestamp,
+    compose::machine::MachineTie,
     drain::{DrainedWorkload, MoveMethod, MoveState, WorkloadMove},
 };
 use copepod_store::View;
@@ -180,8 +181,10 @@ impl<'v> ActiveMove<'v> {
         }
 
         for pod in [self.pods.leaving.clone(), self.pods.terminating.clone()].concat() {
-            // The replacement of a tied pod would wait for this node, so a surge would never end.
-            let limit = match host_paths::reason_to_stay(view, pod) {
+            // The replacement of a tied pod would wait for this node, so a surge would never end. Few pods have a
+            // tie, and their cached JSON shows that at less cost.
+            let has_tie = !MachineTie::of(pod.value()).is_empty();
+            let limit = match has_tie.then(|| host_paths::reason_to_stay(view, pod)).flatten() {
                 Some(reason) => Err(reason),
                 None => pod_moves::surge_limit(view, pod).map_err(|why| why.to_string()),
             };

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use copepod_api::{
     FromJson, Object, Op, Precondition, Timestamp,
     drain::DrainedWorkload,
-    k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec},
+    k8s_openapi::api::{
+        apps::v1::Deployment,
+        core::v1::{Pod, PodCondition, PodTemplateSpec},
+    },
     persistent_volumes,
     pod::status,
     resource::{DEPLOYMENTS, PODS, REPLICA_SETS},
@@ -63,6 +66,31 @@ struct WorkloadSpec {
     min_ready_seconds: i32,
     #[serde(deserialize_with = "decode_template")]
     template: PodTemplateSpec,
+}
+
+/// What a workload asks of its pods.
+struct ReplicaRules {
+    replicas: Option<usize>,
+    min_ready_seconds: i32,
+    min_uptime: u32,
+}
+
+impl ReplicaRules {
+    /// Every step of a drain looks at all of its workloads, so a Deployment's decoded form is reused.
+    fn of(workload: Option<&Object>) -> ReplicaRules {
+        let deployment = workload.filter(|it| it.key.resource == DEPLOYMENTS);
+        if let Some(spec) = deployment.and_then(|it| it.typed::<Deployment>().ok()?.spec.as_ref()) {
+            return ReplicaRules {
+                replicas: spec.replicas.and_then(|replicas| usize::try_from(replicas).ok()),
+                min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
+                min_uptime: rollouts::min_uptime(&spec.template),
+            };
+        }
+
+        let spec = workload.and_then(|it| WorkloadSpec::deserialize(&it.value()["spec"]).ok());
+        let WorkloadSpec { replicas, min_ready_seconds, template } = spec.unwrap_or_default();
+        ReplicaRules { replicas, min_ready_seconds, min_uptime: rollouts::min_uptime(&template) }
+    }
 }
 
 /// Calls the shared decoder, because the derived code would compile a second decoder of pods.
@@ -164,8 +192,7 @@ impl<'v> WorkloadPods<'v> {
     ) -> WorkloadPods<'v> {
         let object = find_workload(view, &workload.kind, &workload.namespace, &workload.name);
         let object = object.filter(|object| object.meta.uid == workload.uid);
-        let spec = object.and_then(|object| WorkloadSpec::deserialize(&object.value()["spec"]).ok());
-        let spec = spec.unwrap_or_default();
+        let spec = ReplicaRules::of(object);
 
         let replacer = match workload.kind.as_str() {
             "Deployment" | "ReplicaSet" | "ReplicationController" | "StatefulSet" => Replacer::Set,
@@ -200,14 +227,14 @@ impl<'v> WorkloadPods<'v> {
         observed
     }
 
-    fn count(&mut self, pod: &'v Arc<Object>, spec: &WorkloadSpec, now: Timestamp) {
+    fn count(&mut self, pod: &'v Arc<Object>, spec: &ReplicaRules, now: Timestamp) {
         if pod.node.is_none() {
             self.pending.push(pod);
             return;
         }
         self.placed.push(pod);
 
-        let uptime_due = pods::uptime_due(pod, rollouts::min_uptime(&spec.template), now);
+        let uptime_due = pods::uptime_due(pod, spec.min_uptime, now);
         let available_at = pods::available_at(pod, spec.min_ready_seconds, now).max(uptime_due);
         if available_at.is_none_or(|at| at > now) {
             self.unavailable.push(pod);
