@@ -169,7 +169,8 @@ fn a_rollback_keeps_the_young_pods_that_have_replaced_old_ones() {
     let mut world = rolling(4, |_| ());
     world.pass(7);
 
-    world.bounds("web", 3, 5);
+    // The old set may create its pods before the failed one has deleted the crashed pod.
+    world.bounds("web", 3, 6);
     world.crash("timed:2", "Error");
     assert!(world.progress().contains("Rolled back"), "{}", world.progress());
     world.pass(12);
