@@ -100,16 +100,7 @@ pub async fn send(
             }
             Some(Err(error)) => {
                 tracing::debug!(reason = error.reason, service = backend.name, pod = %endpoint.address, "a request to a pod failed");
-                let reason = format!("{}: {}", backend.name, error.reason);
-                // With HTTP/2 the pod's end of the stream hears of it first.
-                match body.failure().map_or(error.kind, PodErrorKind::Body) {
-                    PodErrorKind::Body(failure) => return Err(Refusal::from(failure).into()),
-                    PodErrorKind::Unreached => (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::Always),
-                    PodErrorKind::Broken if request.method.is_idempotent() => {
-                        (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::Always)
-                    }
-                    PodErrorKind::Broken => (unavailable(StatusCode::BAD_GATEWAY, reason), Repeat::AsTheRouteSays),
-                }
+                classify(&error, backend, request, body)?
             }
             None => {
                 let reason = format!("the request to the Service {} timed out", backend.name);
@@ -135,6 +126,23 @@ pub async fn send(
         }
         tried.push(endpoint.address);
     }
+}
+
+/// Decides whether a failed try may be repeated. It may not if the client's body is at fault.
+fn classify(
+    error: &PodError,
+    backend: &PodBackend,
+    request: &PodRequest,
+    body: &ClientBody,
+) -> Result<(Refusal, Repeat), Refusal> {
+    // With HTTP/2 the pod's end of the stream hears of it first.
+    let repeats = match body.failure().map_or(error.kind, PodErrorKind::Body) {
+        PodErrorKind::Body(failure) => return Err(failure.into()),
+        PodErrorKind::Unreached => Repeat::Always,
+        PodErrorKind::Broken if request.method.is_idempotent() => Repeat::Always,
+        PodErrorKind::Broken => Repeat::AsTheRouteSays,
+    };
+    Ok((unavailable(StatusCode::BAD_GATEWAY, format!("{}: {}", backend.name, error.reason)), repeats))
 }
 
 #[derive(Clone, Copy)]
