@@ -18,7 +18,7 @@ use crate::{
     RequestLogDirectory, RequestLogReader, RequestLogWriter, enforce_limits,
     names::{LogFileName, LogFileRole, SiteName},
     time,
-    writer::PENDING_BYTES_MAX,
+    writer::SITE_PENDING_BYTES_MIN,
 };
 
 const WEB: &str = "ingress/shop/web";
@@ -136,7 +136,7 @@ fn a_flood_drops_only_its_own_lines_and_counts_them() {
 
     let stalled = writer.site("u", "ingress/shop/stalled");
     stalled.stall(|| {
-        busy.append(|line| line.resize(line.len() + PENDING_BYTES_MAX, b'x'));
+        busy.append(|line| line.resize(line.len() + SITE_PENDING_BYTES_MIN, b'x'));
         (0..3).for_each(|_| busy.append(|line| line.push(b'b')));
         quiet.append(|line| line.push(b'q'));
     });

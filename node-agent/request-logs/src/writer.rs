@@ -38,8 +38,8 @@ const FILE_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 const ENFORCEMENT_BYTES: u64 = 8 << 20;
 
 /// How much may wait for the disk. Beyond it, each site still has a little room that no other can take.
-pub(crate) const PENDING_BYTES_MAX: usize = 32 << 20;
-const SITE_PENDING_BYTES_MIN: usize = 16 << 10;
+const PENDING_BYTES_MAX: usize = 32 << 20;
+pub(crate) const SITE_PENDING_BYTES_MIN: usize = 16 << 10;
 
 /// The pause after a round of writes, in which lines accumulate. It grows with the number of sites in the round.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -258,10 +258,12 @@ fn write_rounds(directory: &RequestLogDirectory, state: &WriterState, orders: &R
 
 #[cfg(test)]
 impl SiteLog {
-    /// Keeps the thread from writing any site during `work`, as a slow disk does.
+    /// Keeps the thread from writing any site during `work`, as a slow disk does once memory is full.
     pub(crate) fn stall(self: &Arc<SiteLog>, work: impl FnOnce()) {
         let _file = lock(&self.file);
         self.append(|_| ());
+        self.shared.n_pending_bytes.fetch_add(PENDING_BYTES_MAX, Ordering::Relaxed);
         work();
+        self.shared.n_pending_bytes.fetch_sub(PENDING_BYTES_MAX, Ordering::Relaxed);
     }
 }
