@@ -284,3 +284,42 @@ fn a_failing_receiver_is_reported_to_the_others_until_it_recovers() {
     oncall.until("firing KubeJobFailed");
     inbox.until("resolved AlertReceiverFailing");
 }
+
+#[test]
+#[ignore = "long: fifty releases; needs root, cluster"]
+fn fifty_releases_are_reported_in_order_across_an_outage_of_the_receiver_and_a_change_of_leader() {
+    let cluster = LabCluster::up(3, 1);
+    let pager = Inbox::open(&cluster);
+    let (listener, address) = listen(&cluster);
+    let chat = Inbox::at(listener);
+    let add = ["alerts", "add-receiver", "chat", &format!("http://{address}"), "--releases"];
+    assert!(cluster.fails(&[&add[..], &["--format", "heartbeat"]].concat()).contains("need the format"));
+    cluster.ok(&add);
+
+    let file = cluster.directory().join("compose.yaml").display().to_string();
+    let service = json!({"image": BUSYBOX, "command": "sleep 9999", "stop_signal": "SIGKILL"});
+    fs::write(&file, json!({"name": "shop", "services": {"web": service}}).to_string()).expect("written");
+    cluster.ok(&["apply", "-f", &file]);
+    let release =
+        |number: u64| drop(cluster.ok(&["env", "set", "--project-name", "shop", &format!("KEY=sesame{number}")]));
+
+    // The outage is longer than the ten releases that are kept.
+    (2..=10).for_each(release);
+    *chat.is_refusing.lock().unwrap() = true;
+    (11..=30).for_each(release);
+    cluster.until("the failure is listed", || cluster.ok(&["alerts"]).contains("503"));
+    let first = cluster.leader();
+    crash(&cluster, &first);
+    cluster.until("another server leads", || cluster.try_run(&["token", "create"]).status.success());
+    (31..=40).for_each(release);
+    *chat.is_refusing.lock().unwrap() = false;
+    (41..=50).for_each(release);
+
+    let numbers = |inbox: &Inbox| -> Vec<u64> {
+        inbox.messages.lock().unwrap().iter().filter_map(|message| message["release"]["number"].as_u64()).collect()
+    };
+    assert!(within(Duration::from_secs(180), || numbers(&chat).contains(&50)), "{:?}", numbers(&chat));
+    assert_eq!(numbers(&chat), Vec::from_iter(1..=50));
+    assert!(chat.mentions(&["release 50 of shop in default is live: set KEY by admin"]) && !chat.mentions(&["sesame"]));
+    assert!(numbers(&pager).is_empty());
+}
