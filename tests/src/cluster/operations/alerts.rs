@@ -297,7 +297,7 @@ fn fifty_releases_are_reported_in_order_across_an_outage_of_the_receiver_and_a_c
     cluster.ok(&add);
 
     let file = cluster.directory().join("compose.yaml").display().to_string();
-    let service = json!({"image": BUSYBOX, "command": "sleep 9999", "stop_signal": "SIGKILL"});
+    let service = json!({"image": BUSYBOX, "entrypoint": "sleep 9999", "stop_signal": "SIGKILL"});
     fs::write(&file, json!({"name": "shop", "services": {"web": service}}).to_string()).expect("written");
     cluster.ok(&["apply", "-f", &file]);
     let release =
