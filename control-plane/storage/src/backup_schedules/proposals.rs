@@ -28,6 +28,14 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
         return Err(Status::bad_request("this cluster is a rehearsal, and runs no backup schedules"));
     }
 
+    let current = view.object(&Key::new(BACKUP_SCHEDULES, "", name.as_str())).map(|schedule| schedule.value());
+    let current = current.and_then(|schedule| timing::spec_of(&schedule).ok());
+    if current.as_ref().zip(base.as_ref()).is_some_and(|(current, base)| has_dropped_period(current, base)) {
+        return Err(Status::bad_request(format!(
+            "backupschedule/{name} keeps every backup of a duration, which this client would remove; upgrade the client"
+        )));
+    }
+
     // Somebody who may only edit objects must not get an edit sealed by an administrator's next update.
     let stored = base.as_ref().map(|base| seal::unseal(base, &name, &backups.keys)).transpose();
     let stored = stored.map_err(|error| Status::new(409, INVALID_SEAL_REASON, error.to_string()))?;
@@ -73,6 +81,12 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     })
 }
 
+/// Returns whether the client has read the current spec without its period, as 0.5.0 does. If such a client were told that
+/// the seal is invalid, it would replace the schedule with its own defaults.
+fn has_dropped_period(current: &BackupScheduleSpec, base: &BackupScheduleSpec) -> bool {
+    current.sealed == base.sealed && current.options.keep_seconds > 0 && base.options.keep_seconds == 0
+}
+
 /// Returns the catalog, and the spelling of the password that opens the repository.
 fn open(
     view: &View,
@@ -94,4 +108,29 @@ fn open(
     }
     let repository = destination.open_or_create()?;
     Ok((BackupCatalog::default(), repository.exact_password().map(str::to_owned)))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::backups::BackupScheduleOptions;
+
+    use super::*;
+
+    #[test]
+    fn only_a_client_that_cannot_read_the_period_is_refused() {
+        let spec = |sealed: &str, keep_seconds| BackupScheduleSpec {
+            sealed: sealed.to_owned(),
+            options: BackupScheduleOptions { keep_seconds, ..BackupScheduleOptions::default() },
+            ..BackupScheduleSpec::default()
+        };
+
+        for (case, current, base, expected) in [
+            ("an old client", spec("a", 60), spec("a", 0), true),
+            ("a new client", spec("a", 60), spec("a", 60), false),
+            ("a schedule without a period", spec("a", 0), spec("a", 0), false),
+            ("a period that was added meanwhile", spec("b", 60), spec("a", 0), false),
+        ] {
+            assert_eq!(has_dropped_period(&current, &base), expected, "{case}");
+        }
+    }
 }
