@@ -13,7 +13,7 @@ use crate::{address_pools, backup_schedules, pushed_images, releases, users, vol
 
 /// Raise this whenever a schema gains a field or accepts more. A leader leaves a CRD with a higher revision alone, because a downgrade
 /// would make the API drop the newer fields from stored objects.
-const REVISION: u32 = 6;
+const REVISION: u32 = 7;
 const REVISION_ANNOTATION: &str = "copepod.io/schema-revision";
 
 /// Each CRD with its name.
