@@ -11,7 +11,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cluster::harness::{LabCluster, fetch, hello_manifest, string, text};
+use crate::cluster::harness::{LabCluster, fetch, hello_manifest, text};
 
 /// `fetch` asks for the host `test`.
 const INGRESS: &str = "
@@ -96,12 +96,11 @@ fn ten_thousand_requests_through_three_gateways_appear_once_across_a_restart_of_
     assert!(numbers(&log) == expected);
     assert!(log.lines().is_sorted());
 
-    let pods: Vec<String> =
-        cluster.pods("hello").iter().map(|pod| format!(" pod={} ", string(&pod["metadata"]["name"]))).collect();
+    // The pod of n1 may be replaced while its agent is down, so the names are not all known.
     for line in log.lines() {
-        assert!(line.contains(" status=404 ") && pods.iter().any(|pod| line.contains(pod)), "{line}");
+        assert!(line.contains(" status=404 ") && line.contains(" pod=hello-"), "{line}");
     }
-    let last = cluster.ok(&["logs", "ingress/hello", "--timestamps", "--tail", "2"]);
+    let last = cluster.ok(&["logs", "ingress/hello", "--timestamps", "--grep", "path=/order/", "--tail", "2"]);
     assert!(last.lines().eq(log.lines().skip(N_REQUESTS - 2)), "{last}");
 }
 
