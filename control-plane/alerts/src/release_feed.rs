@@ -33,7 +33,7 @@ use crate::{
 
 const DATA_KEY: &str = "v1.json";
 
-/// About 500 notices. The whole feed is written after each message.
+/// About 400 notices. The whole feed is written after each message.
 const QUEUE_BYTES_MAX: usize = 128 << 10;
 
 /// A ConfigMap has at most 1 MiB.
@@ -48,6 +48,8 @@ pub struct ReleaseFeed {
     queue: Vec<QueuedNotice>,
     /// By receiver: how many releases were pruned or dropped from the queue. Its next message reports the number.
     missed: BTreeMap<String, u64>,
+    /// By receiver: the UID of its Secret.
+    uids: BTreeMap<String, String>,
     /// Why the last message to a receiver failed.
     pub errors: BTreeMap<String, String>,
     /// The revision of this leader's previous observation.
@@ -128,6 +130,7 @@ impl ReleaseFeed {
     pub fn observe(&mut self, view: &View, now: Timestamp) -> BTreeMap<String, AlertReceiver> {
         let valid = settings::receivers(view).into_iter().filter_map(|(id, receiver)| Some((id, receiver.ok()?)));
         let receivers: BTreeMap<String, AlertReceiver> = valid.filter(|(_, receiver)| receiver.releases).collect();
+        self.forget_removed_receivers(view, &receivers);
 
         let mut previous = std::mem::take(&mut self.cursors);
         for namespace in view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name()) {
@@ -140,8 +143,6 @@ impl ReleaseFeed {
         }
         self.observed = Some(view.revision());
 
-        self.queue.iter_mut().for_each(|queued| queued.owed.retain(|id| receivers.contains_key(id)));
-        self.missed.retain(|id, _| receivers.contains_key(id));
         self.leave_failures_to_alerts(view, now);
         self.queue.retain(|queued| !queued.owed.is_empty());
         self.limit_queue();
@@ -178,6 +179,17 @@ impl ReleaseFeed {
 
     pub fn note_failure(&mut self, receiver: String, error: &str) {
         note_failure(&mut self.errors, receiver, error);
+    }
+
+    /// A new Secret of the same name is another receiver. It can belong to the new owner of a recreated namespace.
+    fn forget_removed_receivers(&mut self, view: &View, receivers: &BTreeMap<String, AlertReceiver>) {
+        let with_uid = |id: &String| Some((id.clone(), view.object(&receiver_subject(id).key())?.meta.uid.clone()));
+        let previous = std::mem::replace(&mut self.uids, receivers.keys().filter_map(with_uid).collect());
+
+        let remains = |id: &String| self.uids.get(id).is_some_and(|uid| previous.get(id) == Some(uid));
+        self.queue.iter_mut().for_each(|queued| queued.owed.retain(remains));
+        self.missed.retain(|id, _| remains(id));
+        self.errors.retain(|id, _| remains(id));
     }
 
     /// Returns the new cursors of a namespace. If it had none, its earlier releases are skipped.

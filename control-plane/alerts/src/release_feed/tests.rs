@@ -207,6 +207,26 @@ fn a_removed_receiver_leaves_nothing_for_a_later_one_of_its_name() {
 }
 
 #[test]
+fn the_receiver_of_a_recreated_namespace_inherits_no_message() {
+    let mut cluster = Cluster::with_receivers(&["shop/chat", "all"]);
+    cluster.release("shop", 1, ReleasePhase::Succeeded);
+    cluster.observe();
+
+    // No leader has stored a feed between the deletion and the new Secret.
+    cluster.delete_releases();
+    cluster.add_receiver("shop/chat");
+    let (_, secret) = cluster.stored.get_mut(&receiver_subject("shop/chat").key()).unwrap();
+    secret["metadata"]["uid"] = json!("another");
+    cluster.elect();
+
+    // Changing the settings keeps the Secret, and the waiting messages.
+    cluster.add_receiver("all");
+
+    assert_eq!(cluster.send_all("shop/chat"), NOTHING);
+    assert_eq!(cluster.send_all("all"), [live(1)]);
+}
+
+#[test]
 fn a_release_waits_for_the_one_that_it_supersedes() {
     let mut cluster = Cluster::with_receivers(&["chat"]);
     cluster.release_with("shop", "web", 1, ReleasePhase::Succeeded, ReleaseCause::Adopted);
