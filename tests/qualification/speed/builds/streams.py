@@ -41,24 +41,33 @@ class Client:
             self.measure("exec", "-i", "web", "dd", "of=/dev/null", "bs=1M", source=file),
             self.measure("exec", "web", "dd", "if=/file", "bs=1M"),
         )
-        if not filecmp.cmp(file, copy, shallow=False):
-            raise Failure(f"{self.program} has changed the file")
-        copy.unlink()
-        self.run("exec", "web", "rm", "/file")
+        self.check("cp", file, copy)
+
+        # The timed commands discard their data, so they would also succeed if it was lost.
+        self.run("exec", "-i", "web", "dd", "of=/file", "bs=1M", source=file)
+        self.run("exec", "web", "dd", "if=/file", "bs=1M", sink=copy)
+        self.check("exec", file, copy)
 
         rows = zip(ROWS, measured, strict=True)
         return {f"{row} {what}": figure for row, figures in rows for what, figure in figures.items()}
+
+    def check(self, verb: str, file: Path, copy: Path) -> None:
+        """Compares the file with the copy that came back, and removes both copies."""
+        if not filecmp.cmp(file, copy, shallow=False):
+            raise Failure(f"{self.program} {verb} has changed the file")
+        copy.unlink()
+        self.run("exec", "web", "rm", "/file")
 
     def measure(self, *arguments: str | Path, source: Path = Path(os.devnull)) -> Figures:
         before = self.server_cpu_seconds() + waited_cpu_seconds()
         figures = timed(lambda: self.run(*arguments, source=source))
         return {**figures, "CPU": Figure(self.server_cpu_seconds() + waited_cpu_seconds() - before, "s")}
 
-    def run(self, *arguments: str | Path, source: Path = Path(os.devnull)) -> None:
+    def run(self, *arguments: str | Path, source: Path = Path(os.devnull), sink: Path = Path(os.devnull)) -> None:
         command = [self.program, *arguments]
-        with network(self.network), source.open("rb") as stdin:
+        with network(self.network), source.open("rb") as stdin, sink.open("wb") as stdout:
             done = subprocess.run(
-                command, env=self.environment, stdin=stdin, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+                command, env=self.environment, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, text=True
             )
         if done.returncode != 0:
             raise Failure(f"{' '.join(map(str, command))}: {done.stderr.strip()}")
