@@ -32,9 +32,10 @@ def import_base(engine: Engine, name: str, hello: Path, n_bytes: int, n_copies: 
                 link.linkname = "busybox"
                 archive.addfile(link)
 
-            # Otherwise a delta could find the sources in the base.
+            # A sample begins with the files of the sources. They are left out, or a delta could find them in the base.
             sources = set(sample_files.sample(SOURCES_BYTES))
-            files = [file for file in sample_files.sample(n_bytes) if file not in sources] if n_bytes else []
+            sample = sample_files.sample(SOURCES_BYTES + n_bytes)
+            files = [file for file in sample if file not in sources]
             for copy in range(n_copies):
                 for file, _ in files:
                     archive.add(file, f"copy-{copy}{file}")
