@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IoSliceMut, Read, Write},
-    os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd},
+    os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -27,9 +27,12 @@ use crate::{
 /// The most descriptors in one response.
 const DESCRIPTORS_MAX: usize = 4;
 
-/// The capacity of the pipes for input and output. With the usual 64 KiB, the agent and the process wake each other
+/// The capacity of a pipe that carries much data. With the usual 64 KiB, the agent and the process wake each other
 /// several times for each message.
 const PIPE_BYTES: i32 = 512 << 10;
+
+/// How much data passes through a pipe before it is enlarged.
+const GROW_AFTER_BYTES: usize = 1 << 20;
 
 impl EmbeddedRuntime {
     pub(super) async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
@@ -75,17 +78,15 @@ fn add_stream(
     descriptor: OwnedFd,
     shim: &Arc<UnixStream>,
 ) -> io::Result<()> {
-    if matches!(end, StdioRole::Stdin | StdioRole::Stdout) {
-        // If the kernel refuses, the pipe is only slower.
-        let _ = fcntl(&descriptor, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
-    }
-
     match end {
         StdioRole::Stdin => {
             let pipe = pipe::Sender::from_owned_fd(descriptor)?;
-            process.stdin = Some(Box::new(StdinPipe { pipe, shim: shim.clone() }));
+            process.stdin = Some(Box::new(StdinPipe { pipe, growth: PipeGrowth::default(), shim: shim.clone() }));
         }
-        StdioRole::Stdout => process.stdout = Some(Box::new(pipe::Receiver::from_owned_fd(descriptor)?)),
+        StdioRole::Stdout => {
+            let pipe = pipe::Receiver::from_owned_fd(descriptor)?;
+            process.stdout = Some(Box::new(StdoutPipe { pipe, growth: PipeGrowth::default() }));
+        }
         StdioRole::Stderr => process.stderr = Some(Box::new(pipe::Receiver::from_owned_fd(descriptor)?)),
         StdioRole::Terminal => {
             let terminal = Terminal::new(descriptor)?;
@@ -145,10 +146,50 @@ fn receive(stream: &UnixStream, heard: &mut Vec<u8>, descriptors: &mut Vec<Owned
     Ok(n_bytes)
 }
 
+/// Enlarges a pipe once it has carried much data.
+///
+/// The capacity of a pipe counts against root's `fs.pipe-user-pages-soft`, usually 64 MiB, even while it is empty. Above
+/// that limit, root's processes in all containers get only tiny pipes, so idle commands must keep the usual size.
+#[derive(Default)]
+struct PipeGrowth {
+    n_carried: usize,
+}
+
+impl PipeGrowth {
+    fn count(&mut self, pipe: impl AsFd, n_bytes: usize) {
+        if self.n_carried >= GROW_AFTER_BYTES {
+            return;
+        }
+
+        self.n_carried += n_bytes;
+        if self.n_carried >= GROW_AFTER_BYTES {
+            // If the kernel refuses, the pipe is only slower.
+            let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
+        }
+    }
+}
+
+/// The output of a process.
+struct StdoutPipe {
+    pipe: pipe::Receiver,
+    growth: PipeGrowth,
+}
+
+impl AsyncRead for StdoutPipe {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let StdoutPipe { pipe, growth } = self.get_mut();
+        let n_earlier = out.filled().len();
+        ready!(Pin::new(&mut *pipe).poll_read(context, out))?;
+        growth.count(pipe, out.filled().len() - n_earlier);
+        Poll::Ready(Ok(()))
+    }
+}
+
 /// The input of a process. For a container's own process the shim has the same pipe open, so it must be told when the
 /// input ends.
 struct StdinPipe {
     pipe: pipe::Sender,
+    growth: PipeGrowth,
     shim: Arc<UnixStream>,
 }
 
@@ -159,8 +200,11 @@ impl Drop for StdinPipe {
 }
 
 impl AsyncWrite for StdinPipe {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.pipe).poll_write(context, bytes)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let StdinPipe { pipe, growth, .. } = self.get_mut();
+        let n_bytes = ready!(Pin::new(&mut *pipe).poll_write(context, bytes))?;
+        growth.count(pipe, n_bytes);
+        Poll::Ready(Ok(n_bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -225,5 +269,42 @@ impl AsyncWrite for Terminal {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_pipe_that_has_carried_much_data_is_enlarged() {
+        for role in [StdioRole::Stdin, StdioRole::Stdout] {
+            let (reader, writer) = nix::unistd::pipe().unwrap();
+            let observed = reader.try_clone().unwrap();
+            let capacity = || fcntl(&observed, FcntlArg::F_GETPIPE_SZ).unwrap();
+            let usual = capacity();
+
+            let shim = Arc::new(UnixStream::pair().unwrap().0);
+            let ended = Box::pin(std::future::pending());
+            let mut process = AttachedProcess { stdin: None, stdout: None, stderr: None, resize: None, ended };
+            if matches!(role, StdioRole::Stdin) {
+                add_stream(&mut process, role, writer, &shim).unwrap();
+                process.stdout = Some(Box::new(pipe::Receiver::from_owned_fd(reader).unwrap()));
+            } else {
+                add_stream(&mut process, role, reader, &shim).unwrap();
+                process.stdin = Some(Box::new(pipe::Sender::from_owned_fd(writer).unwrap()));
+            }
+
+            let mut stdin = process.stdin.unwrap();
+            let mut stdout = process.stdout.unwrap();
+            for (n_bytes, expected) in [(100, usual), (GROW_AFTER_BYTES, PIPE_BYTES)] {
+                let sent = vec![7; n_bytes];
+                let mut received = vec![0; n_bytes];
+                tokio::try_join!(stdin.write_all(&sent), stdout.read_exact(&mut received)).unwrap();
+                assert_eq!(capacity(), expected);
+            }
+        }
     }
 }
