@@ -104,9 +104,7 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
         _ if call.query.flag("previous") => call.previous_layers().await?,
         _ if call.query.flag("rebuild") => call.rebuild(body.bytes.clone()).await?,
         _ if call.query.flag("base") => return call.pull_base(&body.bytes).await,
-        _ if call.query.text("blocks").is_some() => {
-            return call.stream(ImageContentOperation::Blocks { digest: call.text("blocks")? }, Bytes::new()).await;
-        }
+        _ if call.query.text("blocks").is_some() => return call.block_list().await,
         _ => call.begin(body.bytes.clone()).await?,
     };
     Ok(response::value(200, &answer, Encoding::Json))
@@ -165,9 +163,13 @@ impl Call<'_> {
         Ok(json!(PushReceiver { node: node.key.name().to_owned(), architecture, offsets, inventory, accepts_deltas }))
     }
 
-    /// Lists the layers of the newest image of the repository that the query names.
+    /// Lists the layers of the newest image of the repository that the query names, if the user may send deltas.
     async fn previous_layers(&self) -> StatusResult<Value> {
         let node = self.receiver()?;
+        if self.check_may_run_pods().is_err() {
+            return Ok(json!([]));
+        }
+
         let name = pushed_images::complete_name(&self.text("previous")?).unwrap_or_default();
         let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
 
@@ -180,13 +182,19 @@ impl Call<'_> {
         self.ask_for_value(node, ImageContentOperation::Layers { manifest: newest.spec.manifest }, Bytes::new()).await
     }
 
+    async fn block_list(&self) -> StatusResult<Response> {
+        self.check_may_run_pods()?;
+        self.stream(ImageContentOperation::Blocks { digest: self.text("blocks")? }, Bytes::new()).await
+    }
+
     async fn rebuild(&self, delta: Bytes) -> StatusResult<Value> {
+        self.check_may_run_pods()?;
         self.ask_for_value(self.receiver()?, ImageContentOperation::Rebuild, delta).await
     }
 
-    /// The node connects to the registry in the hint with the namespace's logins. So the user must be allowed to have
-    /// a pod do the same.
-    async fn pull_base(&self, hint: &[u8]) -> StatusResult<Response> {
+    /// The shortcuts of a push are only for users who could do the same with a pod. Block lists and deltas reveal the
+    /// content of the namespace's images, and a hint makes the node connect to a registry with the namespace's logins.
+    fn check_may_run_pods(&self) -> StatusResult<()> {
         let namespace = self.key.namespace();
         let may_create = |resource: &Resource| {
             let wish = RequestAttributes {
@@ -198,8 +206,13 @@ impl Call<'_> {
             };
             self.front.access.at(&self.view).check(self.user, &AccessRequest::Object(wish))
         };
-        may_create(&DEPLOYMENTS).or_else(|_| may_create(&PODS))?;
+        may_create(&DEPLOYMENTS).or_else(|_| may_create(&PODS))
+    }
 
+    async fn pull_base(&self, hint: &[u8]) -> StatusResult<Response> {
+        self.check_may_run_pods()?;
+
+        let namespace = self.key.namespace();
         let hint: BaseImageHint =
             serde_json::from_slice(hint).map_err(|error| Status::bad_request(format!("invalid hint: {error}")))?;
         let lookup = PullSecretLookup { view: &self.view, namespace, applied: &[], is_of_compose: true };

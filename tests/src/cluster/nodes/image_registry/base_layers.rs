@@ -89,11 +89,14 @@ fn a_build_sends_only_what_neither_the_registry_nor_the_node_has() {
     cluster.ok(&["rollback"]);
     cluster.until("the first release runs", || runs("one"));
 
-    // Whoever may not run a pod may not have a node connect to a registry either.
+    // Whoever may not run a pod may neither have a node connect to a registry, nor learn what a layer contains.
     cluster.kubectl("create rolebinding pusher --clusterrole=image-pusher --user=pusher");
     write("hint.json", format!(r#"{{"image": "{NAME}/hello:one"}}"#).as_bytes());
-    let path = "/apis/copepod.io/v1/namespaces/default/pushedimages/any/content?base=true";
+    let path = "/apis/copepod.io/v1/namespaces/default/pushedimages/any/content";
     let hint = format!("{project}/hint.json");
-    let refusal = text(&cluster.try_kubectl(&["--as=pusher", "create", "--raw", path, "-f", &hint]));
-    assert!(refusal.contains(r#"cannot create resource "pods""#), "{refusal}");
+    for query in ["base=true", "blocks=any", "rebuild=true"] {
+        let url = format!("{path}?{query}");
+        let refusal = text(&cluster.try_kubectl(&["--as=pusher", "create", "--raw", &url, "-f", &hint]));
+        assert!(refusal.contains(r#"cannot create resource "pods""#), "{query}: {refusal}");
+    }
 }
