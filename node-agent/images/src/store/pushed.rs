@@ -435,6 +435,10 @@ impl PushedBlobs {
 
     /// Records that an image is whole and was verified, here or on the node that it came from. Returns its size.
     pub fn seal(&self, namespace: &str, manifest: &Digest) -> Result<u64, ImageError> {
+        // A small push has not asked for the blobs that it reuses. They must stay until this node learns of the image.
+        let hexes = self.hexes_of(namespace, manifest);
+        lock(&self.needed_at).extend(hexes.into_iter().map(|hex| ((namespace.to_owned(), hex), Instant::now())));
+
         let size = self.image(namespace, manifest)?.size();
         let marker = self.path(namespace, manifest)?.with_extension(SEALED);
         if !marker.exists() {

@@ -10,7 +10,7 @@ use copepod_api::{
     pushed_images::{LayerRebuild, PiecedBlob, PushedBlob, VerifiedLayer},
 };
 use copepod_interfaces::PulledLayerConsumer;
-use copepod_oci::{compress_piece, delta};
+use copepod_oci::{compress_piece, delta, manifest::plain_manifest};
 
 use super::{
     ImageFixture, archive, no_logins,
@@ -64,6 +64,27 @@ fn a_delta_needs_the_right_digest_and_sources_of_its_own_namespace() {
     let hour = Duration::from_secs(3600);
     blobs.sweep(&[], Instant::now() + hour, hour).unwrap();
     assert_eq!(layers("a"), [], "no image uses them");
+}
+
+#[test]
+fn a_seal_restarts_the_grace_period_of_a_reused_layer() {
+    let node = ImageFixture::new();
+    let blobs = PushedBlobs::new(node.store.clone(), "n1", PushLimits::default(), ImageRetention::default());
+    let layer = blobs.rebuild("a", &request(&archive("file app 1"), None)).unwrap();
+    let send = |content: &[u8]| {
+        let blob = (Digest::of(content), content.len() as u64);
+        blobs.write("a", &blob, 0, content).unwrap();
+        blob
+    };
+
+    let before_push = Instant::now();
+    let config = send(serde_json::json!({"rootfs": {"diff_ids": [layer.diff_id]}}).to_string().as_bytes());
+    let (manifest, _) = send(&plain_manifest(&config, &[(layer.blob.digest.parse().unwrap(), layer.blob.size)]));
+    blobs.seal("a", &manifest).unwrap();
+
+    let hour = Duration::from_secs(3600);
+    blobs.sweep(&[], before_push + hour, hour).unwrap();
+    assert!(blobs.is_sealed("a", &manifest));
 }
 
 struct RecordingConsumer {
