@@ -17,7 +17,7 @@ const WAITING_CHUNKS_MAX: usize = 4;
 /// An empty chunk is the end.
 type Chunk = io::Result<Vec<u8>>;
 
-pub(crate) struct ReadAhead {
+pub(crate) struct HashedStream {
     current: Cursor<Vec<u8>>,
     is_ended: bool,
     filled: Receiver<Chunk>,
@@ -28,7 +28,7 @@ pub(crate) struct ReadAhead {
 /// digest is that of the stream only if `consume` has read it to its end.
 pub(crate) fn read_ahead<R: Read, T>(
     open: impl FnOnce() -> io::Result<R> + Send,
-    consume: impl FnOnce(ReadAhead) -> T,
+    consume: impl FnOnce(HashedStream) -> T,
 ) -> (T, Digest) {
     let (fill, unhashed) = mpsc::sync_channel(WAITING_CHUNKS_MAX);
     let (pass_on, filled) = mpsc::sync_channel(WAITING_CHUNKS_MAX);
@@ -40,7 +40,7 @@ pub(crate) fn read_ahead<R: Read, T>(
             }
         });
         let hashing = scope.spawn(move || hash(&unhashed, &pass_on));
-        let consumed = consume(ReadAhead { current: Cursor::default(), is_ended: false, filled, used });
+        let consumed = consume(HashedStream { current: Cursor::default(), is_ended: false, filled, used });
         (consumed, hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
@@ -76,7 +76,7 @@ fn produce(mut stream: impl Read, fill: &SyncSender<Chunk>, spare: &Receiver<Vec
     }
 }
 
-impl BufRead for ReadAhead {
+impl BufRead for HashedStream {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.current.fill_buf()?.is_empty() && !self.is_ended {
             let chunk = self.filled.recv().map_err(|_| io::Error::other("the stream has failed"))??;
@@ -91,7 +91,7 @@ impl BufRead for ReadAhead {
     }
 }
 
-impl Read for ReadAhead {
+impl Read for HashedStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.fill_buf()?;
         self.current.read(buffer)
@@ -102,7 +102,7 @@ impl Read for ReadAhead {
 mod tests {
     use super::*;
 
-    fn read_all(mut ahead: ReadAhead) -> io::Result<Vec<u8>> {
+    fn read_all(mut ahead: HashedStream) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         ahead.read_to_end(&mut all).map(|_| all)
     }
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_failed_stream_never_looks_ended() {
         let damaged = || Ok(flate2::read::GzDecoder::new(&b"this is not gzip"[..]));
-        let twice = |mut ahead: ReadAhead| [ahead.read(&mut [0]).is_err(), ahead.read(&mut [0]).is_err()];
+        let twice = |mut ahead: HashedStream| [ahead.read(&mut [0]).is_err(), ahead.read(&mut [0]).is_err()];
         assert_eq!(read_ahead(damaged, twice).0, [true, true]);
         let missing = || Err::<&[u8], _>(io::ErrorKind::NotFound.into());
         assert_eq!(read_ahead(missing, read_all).0.unwrap_err().kind(), io::ErrorKind::NotFound);
