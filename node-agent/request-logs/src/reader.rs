@@ -61,7 +61,7 @@ struct LineSelection {
     until: LineTime,
     pattern: Option<Regex>,
     tail: TailPass,
-    /// The time up to which the log has been read.
+    /// The time up to which the log has been read or skipped. A follower resumes after it, without its `since`.
     newest: LineTime,
     /// The number of dropped lines that the client does not know of, and the time of the last.
     dropped: Option<(u64, LineTime)>,
@@ -79,8 +79,9 @@ impl RequestLogReader {
     pub fn open(path: PathBuf, node: &str, request: &LogRequest) -> io::Result<RequestLogReader> {
         let terms = request.requests.clone().unwrap_or_default();
         let bound = |text: &Option<String>, default| {
-            text.as_deref().map_or(Ok(default), str::parse).map(time::format).map_err(io::Error::other)
+            text.as_deref().map_or(Ok(default), str::parse::<Timestamp>).map_err(io::Error::other)
         };
+        let since = bound(&request.since_time, Timestamp::MIN)?;
         let pattern = Some(terms.pattern.as_str()).filter(|text| !text.is_empty());
         let tail = match request.tail_lines {
             Some(lines) => TailPass::Counting { n_wanted: lines.try_into().unwrap_or(0), n_matches: 0 },
@@ -93,11 +94,11 @@ impl RequestLogReader {
             files: Vec::new(),
             selection: LineSelection {
                 node: node.to_owned(),
-                since: bound(&request.since_time, Timestamp::MIN)?,
-                until: bound(&terms.until_time, Timestamp::MAX)?,
+                since: time::format(since),
+                until: time::format(bound(&terms.until_time, Timestamp::MAX)?),
                 pattern: pattern.map(compile_pattern).transpose().map_err(io::Error::other)?,
                 tail,
-                newest: time::format(Timestamp::MIN),
+                newest: time::format(since.checked_sub(SignedDuration::from_nanos(1)).unwrap_or(since)),
                 dropped: None,
                 output: Vec::new(),
             },

@@ -129,6 +129,16 @@ fn a_follower_reads_each_line_once_while_files_and_gateways_change() {
 }
 
 #[test]
+fn the_position_of_a_quiet_log_is_the_start_of_the_period() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(file(&dir, 1), lines(&[(1, "earlier")])).unwrap();
+    let mut reader = open(&dir, &LogRequest { since_time: Some(at(5).to_string()), ..request("u", WEB) });
+
+    let output = String::from_utf8(std::iter::from_fn(|| reader.step().unwrap()).flatten().collect()).unwrap();
+    assert_eq!(output, "!read n1 1970-01-01T00:00:04.999999999Z\n");
+}
+
+#[test]
 fn a_flood_drops_only_its_own_lines_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let (writer, n_dropped) = writer(&dir);

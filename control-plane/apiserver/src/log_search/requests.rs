@@ -96,7 +96,8 @@ fn node_queries(view: &View, namespace: &str, query: &Query, now: Timestamp) -> 
             node: node.key.name().to_owned(),
             follow: query.flag("follow"),
             tail_lines: tail_lines.filter(|_| resumed.is_none()),
-            since_time: since.max(resumed).map(|at| at.to_string()),
+            // A relative `since` moves with each request, and would skip the lines of an outage.
+            since_time: resumed.or(since).map(|at| at.to_string()),
             requests: Some(terms.clone()),
             ..LogQuery::default()
         });
