@@ -190,7 +190,7 @@ const localStamp = (time) => `${localText(time).replace("T", " ")}${time.slice(1
 
 // `informer` has the pods as whole objects, of which `chosen` are followed. For a time range, each of `searches` is a query parameter
 // that selects pods, including deleted ones. Without an informer, each is a result of `requestLogOf`.
-export function logs({ name, namespace, informer, chosen, searches, isOnePod = false }, onEnd) {
+export function logs({ name, namespace, informer = null, chosen = null, searches, isOnePod = false }, onEnd) {
   const isOfRequests = !informer;
   const pathFor = (selection) => `${pathOf({ plural: "pods", namespace, name: isOfRequests ? "-requests" : "-" })}/log?${selection}`;
   const box = (more = {}) => h("input", { type: "checkbox", ...more });
