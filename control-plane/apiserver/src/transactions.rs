@@ -206,14 +206,19 @@ async fn apply(front: &ApiFrontend, request: HttpRequest, user: User) -> StatusR
     };
     warn_of_foreign_writes(&mut results, foreign);
     results.extend(kept.iter().map(|key| ApplyResult::new(key, AppliedChange::Kept)));
-    let loss_warnings = match loss_warnings.filter(|_| results.iter().any(ApplyResult::is_change)) {
-        Some(mut warnings) => {
-            untouched.remove_from(&mut warnings.requests);
-            warnings.collect().await
-        }
-        None => Vec::new(),
-    };
+    let loss_warnings = rehearse_losses(loss_warnings, &results, &untouched).await;
     Ok(response::value(200, &json!(ApplyResponse { results, release, loss_warnings }), Encoding::Json))
+}
+
+/// Returns the warnings about the loss of nodes. A transaction that changes nothing has none.
+async fn rehearse_losses(
+    prepared: Option<LossWarnings>,
+    results: &[ApplyResult],
+    untouched: &UntouchedData,
+) -> Vec<String> {
+    let Some(mut warnings) = prepared.filter(|_| results.iter().any(ApplyResult::is_change)) else { return Vec::new() };
+    untouched.remove_from(&mut warnings.requests);
+    warnings.collect().await
 }
 
 fn warn_of_foreign_writes(results: &mut [ApplyResult], foreign: Vec<(usize, ForeignWrite)>) {
