@@ -102,23 +102,33 @@ fn rolling(replicas: usize, change: impl FnOnce(&mut Value)) -> ControllerFixtur
     world.edit(WEB, |web| {
         web["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
         web["spec"]["template"]["spec"]["containers"][0]["image"] = json!("timed:2");
-        change(&mut web["spec"]);
+        change(web);
     });
     world.bounds("web", replicas, replicas + 1);
     world.run_until_stable();
     world
 }
 
+fn without_rollback(web: &mut Value) {
+    web["metadata"]["annotations"] = json!({});
+}
+
+fn as_site(web: &mut Value) {
+    let template = &mut web["spec"]["template"];
+    template["metadata"]["annotations"] = json!({MIN_UPTIME: "5"});
+    template["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
+}
+
 #[test]
 fn any_number_of_replicas_waits_for_the_first_pod_and_for_the_last() {
     for replicas in [2, 3, 8] {
-        let mut world = rolling(replicas, |_| ());
+        let mut world = rolling(replicas, without_rollback);
         world.pass(5);
         assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [replicas, 1]);
 
         world.pass(1);
         assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [0, replicas]);
-        assert_eq!(world.n_ready_endpoints(), 1, "nothing shows that the others listen yet");
+        assert_eq!(world.n_ready_endpoints(), replicas);
         assert!(!world.value(&world.key(WEB))["status"].to_string().contains("MinimumReplicasUnavailable"));
 
         world.pass(5);
@@ -131,15 +141,22 @@ fn any_number_of_replicas_waits_for_the_first_pod_and_for_the_last() {
 
 #[test]
 fn a_site_keeps_all_its_endpoints_while_young_pods_replace_old_ones() {
-    let mut world = rolling(4, |spec| {
-        spec["template"]["metadata"]["annotations"] = json!({MIN_UPTIME: "5"});
-        spec["template"]["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
-    });
+    let mut world = rolling(4, as_site);
     for second in 0..=6 {
         assert_eq!(world.n_ready_endpoints(), 4, "after {second} s");
         assert_eq!(world.n_pods_of("timed:1"), if second < 6 { 4 } else { 0 }, "after {second} s");
         world.pass(1);
     }
+}
+
+#[test]
+fn young_pods_that_get_no_traffic_replace_no_old_ones() {
+    let mut world = rolling(4, |_| ());
+    for second in 0..30 {
+        assert_eq!(world.n_ready_endpoints(), 4, "after {second} s");
+        world.pass(1);
+    }
+    assert_eq!(world.summary_of("pods"), "4 × pod of timed:2");
 }
 
 #[test]
@@ -149,7 +166,10 @@ fn a_stated_wait_applies_to_each_pod() {
         |spec| spec["template"]["metadata"]["annotations"] = json!({MIN_UPTIME: "6"}),
     ];
     for change in changes {
-        let mut world = rolling(4, change);
+        let mut world = rolling(4, |web| {
+            without_rollback(web);
+            change(&mut web["spec"]);
+        });
         world.pass(10);
         assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [3, 2]);
     }
@@ -157,8 +177,7 @@ fn a_stated_wait_applies_to_each_pod() {
 
 #[test]
 fn a_pod_that_has_restarted_proves_nothing_for_the_others() {
-    let mut world = rolling(4, |_| ());
-    world.edit(WEB, |web| web["metadata"]["annotations"] = json!({}));
+    let mut world = rolling(4, without_rollback);
     world.crash("timed:2", "Error");
     world.pass(10);
     assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [3, 2]);
@@ -166,14 +185,16 @@ fn a_pod_that_has_restarted_proves_nothing_for_the_others() {
 
 #[test]
 fn a_rollback_keeps_the_young_pods_that_have_replaced_old_ones() {
-    let mut world = rolling(4, |_| ());
+    let mut world = rolling(4, as_site);
     world.pass(7);
 
     // The old set may create its pods before the failed one has deleted the crashed pod.
     world.bounds("web", 3, 6);
     world.crash("timed:2", "Error");
     assert!(world.progress().contains("Rolled back"), "{}", world.progress());
-    world.pass(12);
+
+    // The old pods have no probes, so the rollback waits for each of them.
+    world.pass(30);
     assert_eq!(world.summary_of("pods"), "4 × pod of timed:1");
 }
 

@@ -3,8 +3,16 @@
 //! The minimum uptime catches a release that exits on startup. One pod that has lasted shows that this release does not,
 //! so the rollout then replaces an old pod for each new one that is ready. Such pods are still not *available*, and so
 //! the rollout is complete only when the youngest has lasted too.
+//!
+//! With automatic rollback, young pods without probes get no traffic. They cannot replace old pods, or the first new pod
+//! would have to serve all requests.
 
-use copepod_api::{TypedObject, k8s_openapi::api::apps::v1::ReplicaSet, resource::PODS, rollouts};
+use copepod_api::{
+    TypedObject,
+    k8s_openapi::api::apps::v1::ReplicaSet,
+    resource::PODS,
+    rollouts::{self, AUTO_ROLLBACK},
+};
 use copepod_store::View;
 
 use crate::pods;
@@ -34,7 +42,9 @@ impl YoungPods {
             n_steady += i32::from(pods::is_ready(pod) && pod.facts().restarts == 0);
         }
 
-        let may_be_proven = spec.template.as_ref().is_some_and(rollouts::is_proven_by_one_pod);
+        let is_guarded = set.meta().annotations.get(AUTO_ROLLBACK) == Some("true");
+        let gets_traffic = !is_guarded || spec.template.as_ref().is_some_and(rollouts::has_probes);
+        let may_be_proven = gets_traffic && spec.template.as_ref().is_some_and(rollouts::is_proven_by_one_pod);
         YoungPods { n_steady: n_steady.min(n_ready), is_proven: may_be_proven && n_available > 0 && !has_restart }
     }
 }
