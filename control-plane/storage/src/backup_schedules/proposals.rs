@@ -29,7 +29,7 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     }
 
     let current = view.object(&Key::new(BACKUP_SCHEDULES, "", name.as_str())).map(|schedule| schedule.value());
-    let current = current.and_then(|schedule| timing::spec_of(&schedule).ok());
+    let current = current.and_then(|schedule| timing::spec_of(schedule).ok());
     if current.as_ref().zip(base.as_ref()).is_some_and(|(current, base)| has_dropped_period(current, base)) {
         return Err(Status::bad_request(format!(
             "backupschedule/{name} keeps every backup of a duration, which this client would remove; upgrade the client"

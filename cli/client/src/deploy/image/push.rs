@@ -440,6 +440,7 @@ pub struct PushBackground<'a> {
 
 impl PushBackground<'_> {
     /// Advances the requests, and keeps a connection open, until `foreground` ends.
+    #[allow(clippy::disallowed_methods, reason = "this does not wait for the cluster")]
     pub async fn beside<T>(self, foreground: impl Future<Output = T>) -> T {
         let keep_alive = async {
             loop {
