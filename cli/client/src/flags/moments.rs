@@ -11,6 +11,9 @@ use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 
+/// A time that was copied from a server can be this far ahead of the client's clock.
+const CLOCK_DIFFERENCE_MAX: SignedDuration = SignedDuration::from_mins(5);
+
 /// A time as it was typed. The flag decides whether it is in the past or in the future, and what a number means.
 #[derive(Clone, Copy)]
 pub enum TypedTime {
@@ -92,6 +95,21 @@ pub fn timestamp(text: &str) -> Result<Timestamp, String> {
     let now = Timestamp::now();
     let time = instant_of(&resolve(text, now, &local_zone())?, now);
     time.ok_or_else(|| format!("invalid time {text:?}; a duration needs a unit, as in 2h or 3d"))
+}
+
+/// The value parser of a time that selects a backup. A time in the future is a slip, such as a wrong time zone, and would
+/// select the newest backup, which may contain the very mistake that the user wants to undo.
+pub fn past_timestamp(text: &str) -> Result<Timestamp, String> {
+    require_past(timestamp(text)?, Timestamp::now(), &local_zone())
+}
+
+fn require_past(at: Timestamp, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, String> {
+    if at.duration_since(now) <= CLOCK_DIFFERENCE_MAX {
+        return Ok(at);
+    }
+
+    let [at, now] = [at, now].map(|it| time::rfc3339_at(it, zone));
+    Err(format!("{at} is in the future, because it is now {now}; check the date and the time zone"))
 }
 
 /// A time of an answer, in the zone in which times are typed.
@@ -193,6 +211,15 @@ mod tests {
         for text in ["", "yesterday", "25:00", "-5m", "1dx", "2030-02-30 03:00"] {
             assert!(resolve(text, now, &zone).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_local_time_that_was_typed_as_utc_selects_no_backup() {
+        let (now, zone) = now();
+        let check = |text: &str| require_past(text.parse().unwrap(), now, &zone);
+
+        assert!(check("2030-01-31T01:45:00Z").is_ok() && check("2030-01-31T02:01:00Z").is_ok());
+        assert!(check("2030-01-31T02:45:00Z").unwrap_err().starts_with("2030-01-31T03:45:00+01:00 is in the future"));
     }
 
     #[test]

@@ -30,7 +30,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct BackupSelectionArgs {
     /// Use the latest good backup taken at or before this time. Accepts a relative duration (10m, 7d), a local time
     /// (02:45, "2030-01-31 02:45") or an RFC 3339 timestamp [default: the latest good backup]
-    #[arg(long, value_name = "TIME", value_parser = moments::timestamp, conflicts_with = "id")]
+    #[arg(long, value_name = "TIME", value_parser = moments::past_timestamp, conflicts_with = "id")]
     at: Option<Timestamp>,
     /// ID of the backup to use, as shown by `copepod backup list`
     #[arg(long)]
