@@ -17,7 +17,7 @@ def app(request, respond):
     cursor = psycopg2.connect(os.environ["DATABASE_URL"]).cursor()
     cursor.execute("SELECT count(*) FROM posts")
     respond("200 OK", [])
-    return [f"{os.environ['TITLE']} has {cursor.fetchone()[0]} posts\n".encode()]
+    return [f"{os.environ['TITLE']} It has {cursor.fetchone()[0]} posts\n".encode()]
 END
 
 # The dump is made with the database of the shop. As on Heroku, its owner does not exist in the new database.
@@ -25,7 +25,7 @@ provide heroku <<'END'
 set -e
 sql() { copepod -n shop exec db psql -U shop --quiet -v ON_ERROR_STOP=1 "$@"; }
 case $1 in
-config) printf '%s\n' "DATABASE_URL='postgres://old:old@heroku.example.org:5432/old'" "TITLE=\"Ada's blog\"" ;;
+config) echo '{"DATABASE_URL": "postgres://old:old@heroku.example.org:5432/old", "TITLE": "Ada'\''s blog!"}' ;;
 pg:backups:capture)
     sql -c 'CREATE DATABASE old'
     sql -d old -c "CREATE TABLE posts (title text); INSERT INTO posts VALUES ('one'), ('two')"
