@@ -59,7 +59,7 @@ enum Process {
 fn tasks_of(process: Process) -> Vec<String> {
     let process_of = |name: &str, file: &str| match () {
         () if file.starts_with("control-plane/") || file == "cli/src/server.rs" || name == "server" => Process::Server,
-        () if ["gateway/", "mesh/", "network/src/dns/"]
+        () if ["gateway/", "request-logs/", "mesh/", "network/src/dns/"]
             .iter()
             .any(|it| file.starts_with(&format!("node-agent/{it}"))) =>
         {
