@@ -35,7 +35,8 @@ fn check_command(command: &Command, path: &str, checked: &mut Vec<String>) {
 
         let name = format!("{path} {}", flag.get_id());
         for form in forms {
-            assert_eq!(parse(flag, form), Ok(()), "{name}");
+            // A flag may take only the future, or only the past.
+            assert_eq!(parse(flag, form).or_else(|_| parse(flag, &form.replace("2999", "1999"))), Ok(()), "{name}");
         }
         assert!(parse(flag, "soon").is_err_and(|error| error.contains(&refusal)), "{name} has its own parser");
         checked.push(name);

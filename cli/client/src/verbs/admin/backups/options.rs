@@ -32,19 +32,21 @@ impl KeepValue {
             return text.parse().map(KeepValue::Count).map_err(|error| error.to_string());
         }
 
-        let period = parse_duration_flag(text).map_err(|_| "use a number such as 14, or a duration such as 3d")?;
+        let period = parse_duration_flag(text).map_err(|error| format!("{error}; a bare number counts backups"))?;
         if period > KEEP_PERIOD_MAX {
             return Err("the duration must be at most 10000d".to_owned());
         }
         Ok(KeepValue::Seconds(period.as_secs() as u32))
     }
 
-    /// Parses the flag of a manual backup, which deletes at once what it does not keep. Other backup programs read `m` as
-    /// months.
+    /// Parses the flag of a manual backup, which deletes at once what it does not keep. restic reads `m` as months, and
+    /// has neither fractions nor seconds.
     pub fn parse_positive(text: &str) -> Result<KeepValue, String> {
         match KeepValue::parse(text)? {
             KeepValue::Count(0) | KeepValue::Seconds(0) => Err("it must be at least 1, or 1s".to_owned()),
-            _ if text.contains('m') => Err("m could mean minutes or months; use d, h or s, as in 180d".to_owned()),
+            _ if text.contains('m') && !text.contains(['.', 's']) => {
+                Err("m could mean minutes or months; use d, h or s, as in 180d".to_owned())
+            }
             value => Ok(value),
         }
     }
