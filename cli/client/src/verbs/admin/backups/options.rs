@@ -40,11 +40,11 @@ impl KeepValue {
     }
 
     /// Parses the flag of a manual backup, which deletes at once what it does not keep. restic reads `m` as months, and
-    /// has neither fractions nor seconds.
+    /// has no seconds.
     pub fn parse_positive(text: &str) -> Result<KeepValue, String> {
         match KeepValue::parse(text)? {
             KeepValue::Count(0) | KeepValue::Seconds(0) => Err("it must be at least 1, or 1s".to_owned()),
-            _ if text.contains('m') && !text.contains(['.', 's']) => {
+            _ if text.contains('m') && !text.contains('s') => {
                 Err("m could mean minutes or months; use d, h or s, as in 180d".to_owned())
             }
             value => Ok(value),
@@ -127,7 +127,7 @@ mod tests {
     fn keep_takes_a_number_or_a_duration() {
         assert_eq!(KeepValue::parse("14"), Ok(KeepValue::Count(14)));
         assert_eq!(KeepValue::parse("1d12h"), Ok(KeepValue::Seconds(36 * 3600)));
-        for text in ["", "-1", "4294967296", "3 days", "-3d", "99999d", "0", "0s", "6m", "6m1d"] {
+        for text in ["", "-1", "4294967296", "3 days", "-3d", "99999d", "0", "0s", "6m", "1.5m", "6m1d"] {
             assert!(KeepValue::parse_positive(text).is_err(), "{text}");
         }
     }
