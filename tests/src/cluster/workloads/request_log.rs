@@ -94,7 +94,10 @@ fn ten_thousand_requests_through_three_gateways_appear_once_across_a_restart_of_
     assert!(numbers(&fs::read_to_string(&followed).unwrap()) == expected);
     let log = cluster.ok(&["logs", "ingress/hello", "--timestamps", "--grep", "path=/order/"]);
     assert!(numbers(&log) == expected);
-    assert!(log.lines().is_sorted());
+
+    // Two gateways can log the same nanosecond, so only the times are in order.
+    let times: Vec<&str> = log.lines().map(|line| line.split_once(' ').unwrap().0).collect();
+    assert_eq!(times.windows(2).find(|pair| pair[0] > pair[1]), None);
 
     // The pod of n1 may be replaced while its agent is down, so the names are not all known.
     for line in log.lines() {
