@@ -34,7 +34,7 @@ use std::{
     io,
     path::Path,
     sync::{Arc, OnceLock, atomic::AtomicUsize},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
@@ -192,6 +192,25 @@ impl Client {
         Client { idle: Some(Arc::new(IdleConnections::new())), ..self.clone() }
     }
 
+    /// Opens kept connections in the background, so that this many concurrent requests need no handshake. A failure
+    /// is left to those requests.
+    pub fn open_connections(&self, wanted: usize) {
+        let Some(idle) = &self.idle else { return };
+        for _ in 0..idle.begin_opening(wanted) {
+            let client = self.clone();
+            let idle = idle.clone();
+            tokio::spawn(async move {
+                let connection = async { client.start_http(client.dial().await?).await };
+                idle.finish_opening(connection.await.ok().map(|connection| connection.sender));
+            });
+        }
+    }
+
+    /// Returns the time of the fastest request so far, if connections are kept.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.idle.as_ref()?.fastest_response()
+    }
+
     /// A client for requests that the user has not asked for, whose warnings would only confuse.
     pub fn without_warnings(&self) -> Client {
         Client { prints_warnings: false, ..self.clone() }
@@ -290,6 +309,17 @@ impl Client {
     }
 
     async fn execute_once(&self, request: Request<Bytes>) -> CliResult<ObjectResult> {
+        let mut connection = self.kept_or_new_connection().await?;
+        let began = Instant::now();
+        let answer = self.answer(connection.request(request).await?).await?;
+        if let Some(idle) = &self.idle {
+            idle.note_response_time(began.elapsed());
+            idle.put(connection.sender);
+        }
+        Ok(answer)
+    }
+
+    async fn kept_or_new_connection(&self) -> CliResult<KeepAliveConnection> {
         let mut kept = match &self.idle {
             Some(idle) => idle.take().await,
             None => None,
@@ -299,15 +329,10 @@ impl Client {
         {
             kept = None;
         }
-        let mut connection = match kept {
-            Some(sender) => KeepAliveConnection { client: self.clone(), sender },
-            None => self.connect().await?,
-        };
-        let answer = self.answer(connection.request(request).await?).await?;
-        if let Some(idle) = &self.idle {
-            idle.put(connection.sender);
+        match kept {
+            Some(sender) => Ok(KeepAliveConnection { client: self.clone(), sender }),
+            None => self.connect().await,
         }
-        Ok(answer)
     }
 
     /// Streams the response body.
@@ -325,7 +350,7 @@ impl Client {
     }
 
     async fn open_once(&self, request: Request<Bytes>) -> CliResult<Result<ResponseReader, Status>> {
-        let response = self.connect().await?.request(request).await?;
+        let response = self.kept_or_new_connection().await?.request(request).await?;
         if response.status().is_success() {
             self.print_warnings(&response);
             return Ok(Ok(ResponseReader { body: response.into_body(), held: BytesMut::new(), is_broken: false }));

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Mutex,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -19,17 +19,29 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 /// one TLS handshake. For a distant server, this is much less than a round trip.
 const BUSY_WAIT: Duration = Duration::from_millis(5);
 
+/// A connection that has been idle for longer may expire before the requests for which it is counted.
+const COUNTED_IDLE_MAX: Duration = Duration::from_secs(6);
+
 pub(super) struct IdleConnections<C> {
     /// Each connection, and since when it is idle.
     connections: Mutex<Vec<(C, Instant)>>,
     returned: Notify,
     /// The first request has no connection to wait for.
     was_used: AtomicBool,
+    /// How many connections are being opened in advance.
+    n_opening: AtomicUsize,
+    fastest_response: Mutex<Option<Duration>>,
 }
 
 impl<C> IdleConnections<C> {
     pub(super) fn new() -> Self {
-        IdleConnections { connections: Mutex::default(), returned: Notify::new(), was_used: AtomicBool::new(false) }
+        IdleConnections {
+            connections: Mutex::default(),
+            returned: Notify::new(),
+            was_used: AtomicBool::new(false),
+            n_opening: AtomicUsize::new(0),
+            fastest_response: Mutex::default(),
+        }
     }
 
     /// Returns `None` if the caller should open a new connection.
@@ -38,8 +50,38 @@ impl<C> IdleConnections<C> {
             return None;
         }
 
-        let (connection, since) = timeout(BUSY_WAIT, self.next_idle()).await.ok()?;
-        (since.elapsed() < IDLE_MAX).then_some(connection)
+        loop {
+            if let Ok((connection, since)) = timeout(BUSY_WAIT, self.next_idle()).await {
+                return (since.elapsed() < IDLE_MAX).then_some(connection);
+            }
+            if self.n_opening.load(Ordering::Relaxed) == 0 {
+                return None;
+            }
+        }
+    }
+
+    /// Returns how many connections to open in order to have `wanted`. The caller calls `finish_opening` for each.
+    pub(super) fn begin_opening(&self, wanted: usize) -> usize {
+        let n_idle = lock(&self.connections).iter().filter(|(_, since)| since.elapsed() < COUNTED_IDLE_MAX).count();
+        let n_missing = wanted.saturating_sub(n_idle + self.n_opening.load(Ordering::Relaxed));
+        self.n_opening.fetch_add(n_missing, Ordering::Relaxed);
+        n_missing
+    }
+
+    pub(super) fn finish_opening(&self, connection: Option<C>) {
+        if let Some(connection) = connection {
+            self.put(connection);
+        }
+        self.n_opening.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_response_time(&self, time: Duration) {
+        let mut fastest = lock(&self.fastest_response);
+        *fastest = Some(fastest.map_or(time, |fastest| fastest.min(time)));
+    }
+
+    pub(super) fn fastest_response(&self) -> Option<Duration> {
+        *lock(&self.fastest_response)
     }
 
     pub(super) fn put(&self, connection: C) {
@@ -70,5 +112,21 @@ mod tests {
 
         let (second, third, ()) = join3(idle.take(), idle.take(), async { idle.put(7) }).await;
         assert_eq!([second, third], [Some(7), None]);
+    }
+
+    #[tokio::test]
+    async fn requests_wait_for_the_connections_that_are_being_opened() {
+        let idle = IdleConnections::<u8>::new();
+        idle.put(1);
+        assert_eq!([idle.begin_opening(3), idle.begin_opening(3)], [2, 0]);
+        assert_eq!([idle.take().await, idle.take().await], [None, Some(1)]);
+
+        let mut waiting = std::pin::pin!(idle.take());
+        assert!(timeout(BUSY_WAIT * 4, &mut waiting).await.is_err());
+        idle.finish_opening(Some(2));
+        assert_eq!(waiting.await, Some(2));
+
+        idle.finish_opening(None);
+        assert_eq!(idle.take().await, None);
     }
 }

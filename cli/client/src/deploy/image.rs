@@ -7,6 +7,7 @@ pub mod builders;
 mod deltas;
 mod dockerfile;
 pub mod engine;
+mod engine_blobs;
 pub mod login;
 mod loopback_registry;
 mod pieces;

@@ -115,6 +115,10 @@ impl<'a> SeedPlan<'a> {
         self.transfers.iter().filter_map(|(_, transfer)| transfer.possible_replacement()).collect()
     }
 
+    pub fn has_transfers(&self) -> bool {
+        !self.transfers.is_empty()
+    }
+
     pub fn has_changes(&self) -> bool {
         self.transfers
             .iter()

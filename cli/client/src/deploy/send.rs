@@ -106,12 +106,7 @@ impl<'a> Transactions<'a> {
         let whole = 0..self.manifests.len();
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
         match self.send(&all, &whole, false).await? {
-            Ok(response) => {
-                let is_unchanged = !response.results.iter().any(ApplyResult::is_change);
-                let deferred = self.print(&response.results, false).await;
-                response.loss_warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
-                return Ok(Some(AppliedManifests { response, deferred, is_unchanged }));
-            }
+            Ok(response) => return Ok(Some(self.report(response).await)),
             Err(status) if [TXN_TOO_LARGE, "NotTransactional"].contains(&status.reason()) => (),
             Err(status) => return combine_errors(mistakes(&status, &all), 0).map(|()| None),
         }
@@ -131,6 +126,28 @@ impl<'a> Transactions<'a> {
             }
         }
         Ok(Some(AppliedManifests::default()))
+    }
+
+    /// Returns `None`, with nothing changed, unless everything can be one transaction with its complete release.
+    pub async fn apply_as_release(&self) -> CliResult<Option<AppliedManifests>> {
+        if !self.has_release() {
+            return Ok(None);
+        }
+
+        let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
+        match self.send_once(&all, &(0..all.len()), false).await? {
+            Ok(response) => Ok(Some(self.report(response).await)),
+            Err(status) if [TXN_TOO_LARGE, NOT_RECORDED, "NotTransactional"].contains(&status.reason()) => Ok(None),
+            Err(status) => combine_errors(mistakes(&status, &all), 0).map(|()| None),
+        }
+    }
+
+    /// Prints the response to a transaction with all manifests.
+    async fn report(&self, response: ApplyResponse) -> AppliedManifests {
+        let is_unchanged = !response.results.iter().any(ApplyResult::is_change);
+        let deferred = self.print(&response.results, false).await;
+        response.loss_warnings.iter().for_each(|warning| eprintln!("warning: {}", plain(warning)));
+        AppliedManifests { response, deferred, is_unchanged }
     }
 
     pub async fn dry_run(&self) -> CliResult<bool> {

@@ -22,8 +22,10 @@ use copepod_api::{
 use copepod_base::lock;
 use copepod_project::{
     checkout::ProjectCheckout,
+    facts::ProjectFacts,
     manifest::ObjectManifest,
     plan::{self, BuildPlan, DeployIntent, DeployPlan, deletion_advice},
+    senders::Deployer,
 };
 use serde_json::json;
 
@@ -31,7 +33,11 @@ use crate::{
     connection::Client,
     deploy::{
         self, ApplyOptions, gather,
-        image::{builders, engine::ImageEngine, push},
+        image::{
+            builders::{self, BuilderSearch},
+            engine::ImageEngine,
+            push,
+        },
         releases::{
             follow::ReleaseFollower,
             rollout::{self, DEFAULT_TIMEOUT},
@@ -95,6 +101,13 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     let client = &client.keeping_connections();
     client.consent().preview_if(apply.dry_run);
     let scope = namespace.unwrap_or(client.namespace());
+
+    // Both take about as long as the requests that come before their use.
+    let builder = apply.build.then(|| BuilderSearch::start(apply.builder));
+    if apply.build {
+        client.open_connections(gather::IN_FLIGHT_MAX);
+    }
+
     let checkout = manifests::read(&apply.sources, client, namespace).await?;
     if apply.timeout.is_some() && checkout.compose.is_empty() && !apply.waits(&checkout) {
         return Err(CliError::new("--timeout requires --wait, unless a Compose file is applied"));
@@ -108,26 +121,28 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         intent.refresh = TagRefresh::All;
     }
     intent.builds = apply.build;
-    if !checkout.compose.is_empty() {
-        intent.deployer = deploy::deployer(client).await?;
-    }
     if apply.create_namespace {
-        super::create::ensure_namespace(client, scope, review_first_apply(client, &intent, &checkout)).await?;
+        let review = Box::pin(review_first_apply(client, &intent, &checkout));
+        tokio::try_join!(client.limits(), super::create::ensure_namespace(client, scope, review))?;
     }
-    if !apply.build {
+    let Some(builder) = builder else {
+        intent.deployer = deployer(client, &checkout).await?;
         return send_and_wait(&apply, &intent, &checkout, client, print_on_interrupt).await;
-    }
+    };
 
     let hint =
         Mutex::new(Some("nothing was applied; run the command again, which reuses what was uploaded".to_owned()));
     let work = async {
-        let BuildPlan { builds, variables, start } =
-            gather::decide(client, |facts| plan::builds(&intent, &checkout, facts)).await?;
+        let decision = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts));
+        let (BuildPlan { builds, variables, start }, deployer) =
+            tokio::try_join!(decision, deployer(client, &checkout))?;
+        intent.deployer = deployer;
         deploy::print_local_inputs(&variables);
         intent.start = start;
 
         // The review needs the built images. Their push moves no tag, so it changes nothing that runs.
-        intent.fixed_images = builders::build_and_push(client, scope, &builds, apply.builder, apply.pull).await?;
+        let (manifests, _cleanup) = builders::build_and_push(client, scope, &builds, builder, apply.pull).await?;
+        intent.fixed_images = manifests;
         builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         *lock(&hint) = None;
         send_and_wait(&apply, &intent, &checkout, client, |notice| *lock(&hint) = Some(notice)).await
@@ -137,8 +152,13 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     outcome.unwrap_or_else(|| Err(CliError { hint: lock(&hint).take(), ..CliError::new("interrupted") }))
 }
 
+async fn deployer(client: &Client, checkout: &ProjectCheckout) -> CliResult<Option<Deployer>> {
+    if checkout.compose.is_empty() { Ok(None) } else { deploy::deployer(client).await }
+}
+
 /// Obtains consent for an apply whose namespace is yet to be created. The apply itself reports any other problem.
 async fn review_first_apply(client: &Client, intent: &DeployIntent, checkout: &ProjectCheckout) -> CliResult {
+    let intent = &DeployIntent { deployer: deployer(client, checkout).await?, ..intent.clone() };
     let Ok(plan) = gather::decide(client, plan::resumable(intent, checkout)).await else { return Ok(()) };
     seed::SeedPlan::of(client, &plan.manifests, &plan.steps.seeds, intent).await?;
     if client.limits().await?.is_none() {
@@ -177,11 +197,11 @@ async fn send_and_wait(
     let mut intent = intent.clone();
     let namespace = intent.namespace.clone();
     let attempt = async || {
-        let mut plan = decide(client, &mut intent, checkout).await?;
-        while let Some(order) = plan.request.release.as_ref().filter(|_| waits)
+        let (mut plan, mut is_free) = decide(client, &mut intent, checkout).await?;
+        while let Some(order) = plan.request.release.as_ref().filter(|_| waits && !is_free)
             && turns::await_previous(client, &order.namespace, &order.project, turn_timeout).await?
         {
-            plan = decide(client, &mut intent, checkout).await?;
+            (plan, is_free) = decide(client, &mut intent, checkout).await?;
         }
         if !std::mem::replace(&mut has_warned, true) {
             deploy::warn(&plan);
@@ -243,10 +263,29 @@ async fn send_and_wait(
 }
 
 /// Plans the apply. The intent keeps what the first plan has found, so that a later one notices what came in between.
-async fn decide(client: &Client, intent: &mut DeployIntent, checkout: &ProjectCheckout) -> CliResult<DeployPlan> {
-    let plan = gather::decide(client, plan::resumable(intent, checkout)).await?;
+/// Also returns whether the plan is known to have no previous release to wait for.
+async fn decide(
+    client: &Client,
+    intent: &mut DeployIntent,
+    checkout: &ProjectCheckout,
+) -> CliResult<(DeployPlan, bool)> {
+    let (plan, is_free) = {
+        let intent = &*intent;
+        let resumable = plan::resumable(intent, checkout);
+        let decision = |facts: &ProjectFacts| {
+            // The plan would ask for these only in a round trip of their own.
+            let _ = facts
+                .image_metadata
+                .get_all(intent.built_pins.values().map(|pin| (intent.namespace.clone(), pin.clone())));
+
+            let plan = resumable(facts)?;
+            let is_free = plan.request.release.as_ref().is_some_and(|order| turns::is_known_free(order, facts));
+            Ok((plan, is_free))
+        };
+        gather::decide(client, decision).await?
+    };
     intent.start.clone_from(&plan.start);
-    Ok(plan)
+    Ok((plan, is_free))
 }
 
 fn default_timeout(manifests: &[ObjectManifest]) -> Duration {
@@ -275,6 +314,15 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
         files.print();
         client.obtain_consent(files.possible_replacements()).await?;
     } else {
+        // A release moves the tags of its builds itself, so nothing is written ahead of it.
+        if let Some(transactions) =
+            transactions.as_ref().filter(|_| !intent.built_pins.is_empty() && !files.has_transfers())
+            && let Some(applied) = transactions.apply_as_release().await?
+        {
+            files.record_empty_claims(client).await;
+            return Ok(applied);
+        }
+
         // Whatever is written ahead of the transaction waits for its review.
         let mut is_release = true;
         if files.has_changes() || !intent.built_pins.is_empty() {

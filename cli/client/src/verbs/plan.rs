@@ -59,6 +59,7 @@ pub struct PlanArgs {
 }
 
 pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -> CliResult {
+    let client = &client.keeping_connections();
     client.consent().set_mode(ConsentMode::Plan);
     let cluster = client.cluster().await;
     if plan.output.is_none() {

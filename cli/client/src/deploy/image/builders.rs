@@ -6,6 +6,7 @@ use std::{
     io::{self, Write},
     path::Path,
     process::{Command, ExitStatus, Stdio},
+    thread,
 };
 
 use clap::ValueEnum;
@@ -25,6 +26,7 @@ use super::{
 };
 use crate::{
     connection::Client,
+    deploy::gather::IN_FLIGHT_MAX,
     error::{CliError, CliResult, ErrorContext, FailureCause},
     os::checkout::Checkout,
 };
@@ -35,6 +37,27 @@ const CONTAINERD_STORE: &str = "io.containerd.snapshotter.v1";
 /// Selects the builder of `docker build`, which ignores `docker buildx use`.
 const BUILDER_VARIABLE: &str = "BUILDX_BUILDER";
 
+/// The search for a builder, which runs beside the first requests of a command.
+pub struct BuilderSearch(tokio::task::JoinHandle<CliResult<ImageBuilder>>);
+
+/// The removal of temporary tags and files, which runs beside the rest of a command. Dropping it waits for its end.
+#[derive(Default)]
+pub struct BuildCleanup(Option<thread::JoinHandle<()>>);
+
+impl BuilderSearch {
+    pub fn start(chosen: Option<ImageEngine>) -> BuilderSearch {
+        BuilderSearch(tokio::spawn(ImageBuilder::find(chosen)))
+    }
+}
+
+impl Drop for BuildCleanup {
+    fn drop(&mut self) {
+        if let Some(thread) = self.0.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
 /// Builds and pushes images, and returns the manifest of each by its complete name. Nothing is pushed unless all builds
 /// succeed, so that a later apply does not roll out half of a release. No tag moves, because the release does that.
 /// With `pulls`, every build asks the registries for its base images.
@@ -42,14 +65,13 @@ pub async fn build_and_push(
     client: &Client,
     namespace: &str,
     builds: &[ComposeBuild],
-    chosen: Option<ImageEngine>,
+    search: BuilderSearch,
     pulls: bool,
-) -> CliResult<BTreeMap<String, String>> {
-    let Some(first) = builds.iter().find(|build| build.is_deployed) else { return Ok(BTreeMap::new()) };
-    let (push, builder) =
-        future::join(ImagePush::begin(client, namespace, &first.image, None), ImageBuilder::find(chosen)).await;
-    let mut push = push?;
-    let mut builder = builder?;
+) -> CliResult<(BTreeMap<String, String>, BuildCleanup)> {
+    let Some(first) = builds.iter().find(|build| build.is_deployed) else { return Ok(Default::default()) };
+    let mut push = ImagePush::begin(client, namespace, &first.image, None).await?;
+    let mut builder = search.0.await.context("failed to find a builder")??;
+    push.n_next_requests = IN_FLIGHT_MAX;
 
     push.skip_known_layers()?;
     let node_architecture = push.staging.store.platform.architecture.clone();
@@ -82,7 +104,11 @@ pub async fn build_and_push(
         };
         manifests.extend(pushed?);
     }
-    Ok(manifests)
+
+    // The directory lists the tags, so it is removed last.
+    let tags: Vec<TemporaryTag> = built.into_iter().filter_map(|(_, result)| result.tag).collect();
+    let leftovers = (tags, push.staging);
+    Ok((manifests, BuildCleanup(Some(thread::spawn(move || drop(leftovers))))))
 }
 
 /// Returns `None` for a remote context, and for a file whose absence the builder will report.
@@ -145,7 +171,7 @@ impl ImageBuilder {
     /// Returns the chosen engine, or the first that responds. Docker's client is often installed without an engine.
     async fn find(chosen: Option<ImageEngine>) -> CliResult<ImageBuilder> {
         let mut reasons = Vec::new();
-        for &engine in ImageEngine::value_variants().iter().filter(|it| chosen.is_none_or(|chosen| chosen == **it)) {
+        for &engine in chosen.as_ref().map_or(ImageEngine::value_variants(), std::slice::from_ref) {
             let (info, help) = future::join(engine.output(&["info"]), engine.try_run(&["build", "--help"])).await;
             match info {
                 Ok(info) if info.status.success() || chosen.is_some() => {

@@ -2,18 +2,34 @@
 //!
 //! The node lists the blocks of the previous image's layers, mostly while the build runs. This machine keeps nothing
 //! between pushes, so a new CI runner sends as little as a laptop. A layer whose delta fails is sent as it is.
+//!
+//! A delta without sources is the layer compressed with zstd, which is smaller than an engine's gzip. On a slow link,
+//! large new layers travel in that form, while they are being compressed.
 
-use std::{fs::File, io, rc::Rc, sync::Arc};
-
-use copepod_api::pushed_images::{LayerRebuild, PushedBlob, VerifiedLayer};
-use copepod_oci::{
-    BlobStore, Layer, StoredImage, decompress,
-    delta::{self, SOURCES_MAX},
+use std::{
+    fs::File,
+    io::{self, Write},
+    rc::Rc,
+    sync::Arc,
 };
-use futures::{FutureExt, StreamExt, TryStreamExt, future, stream};
+
+use copepod_api::pushed_images::{LayerRebuild, PIECE_BYTES, PushedBlob, VerifiedLayer};
+use copepod_oci::{
+    BlobStore, Layer, StoredImage,
+    blob_store::Ingest,
+    decompress,
+    delta::{self, DeltaSummary, SOURCES_MAX},
+};
+use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future, stream};
 use tracing::debug;
 
-use super::{SharedWork, detached, pieces::PieceSender, staging::size_in, upload::ImageUpload};
+use super::{
+    SharedWork, detached,
+    pieces::{BlobPiece, PieceSender},
+    progress::PushProgress,
+    staging::size_in,
+    upload::ImageUpload,
+};
 use crate::error::{CliResult, ErrorContext};
 
 /// A smaller layer takes no longer than the round trip of its delta.
@@ -78,6 +94,8 @@ pub struct DeltaPush<'a> {
     pub sender: &'a PieceSender,
     pub store: &'a BlobStore,
     pub image: &'a StoredImage,
+    /// Whether a layer without sources may be compressed again. It may not if its pieces could be on their way.
+    pub may_recompress: bool,
 }
 
 impl DeltaPush<'_> {
@@ -96,18 +114,22 @@ impl DeltaPush<'_> {
         let sizes: Vec<u64> = replaced.iter().map(|old| old.layer.blob.size).collect();
 
         let mut planned = Vec::new();
-        let mut n_bytes = 0;
+        let mut new = Vec::new();
         for layer in missing {
             let size = size_in(self.store, &layer.blob);
             let sources: Vec<&PreviousLayer> =
                 choose_sources(size, &sizes).into_iter().map(|it| replaced[it]).collect();
             if !sources.is_empty() {
-                n_bytes += size;
                 planned.push((layer, sources));
+            } else if self.may_recompress && layer.blob != layer.diff_id {
+                new.push((layer, sources));
             }
         }
+        if self.are_large(&new) {
+            planned.extend(new);
+        }
 
-        let is_large = n_bytes >= LARGE_LAYER_BYTES;
+        let is_large = self.are_large(&planned);
         if is_large && self.sender.is_link_fast(self.upload).await {
             debug!("the link is fast, so layers are sent without deltas");
             return Ok(Vec::new());
@@ -118,6 +140,10 @@ impl DeltaPush<'_> {
         let deltas = stream::iter(&planned).map(|(layer, sources)| self.try_layer(layer, sources));
         let rebuilt = deltas.buffer_unordered(DELTAS_AT_ONCE).try_collect::<Vec<_>>();
         Ok(future::join(reconnect, rebuilt).await.1?.into_iter().flatten().collect())
+    }
+
+    fn are_large(&self, planned: &[(&Layer, Vec<&PreviousLayer<'_>>)]) -> bool {
+        planned.iter().map(|(layer, _)| size_in(self.store, &layer.blob)).sum::<u64>() >= LARGE_LAYER_BYTES
     }
 
     /// Fails only if an ordinary push would have to wait for the cluster too.
@@ -132,20 +158,19 @@ impl DeltaPush<'_> {
     }
 
     async fn send_layer(&self, layer: &Layer, sources: &[&PreviousLayer<'_>]) -> CliResult<Option<VerifiedLayer>> {
-        let lists = future::join_all(sources.iter().map(|source| source.blocks.clone())).await;
-        let mut file = self.store.ingest().context("a file for a delta")?;
-        let path = self.store.blob_path(&layer.blob);
-        let encode = move || {
-            let lists: Vec<&[u8]> = lists.iter().map(|list| &**list).collect();
-            let summary = delta::encode(decompress(File::open(path)?)?, &lists, &mut file)?;
-            io::Result::Ok((summary, file))
-        };
-        let (summary, file) = detached(encode).await?.context("failed to read a layer")?;
-
         let size = size_in(self.store, &layer.blob);
+        let (summary, file) = if sources.is_empty() {
+            // This refuses a layer that does not fit, before much of it is sent.
+            let announced = [PushedBlob { digest: layer.blob.to_string(), size }];
+            future::try_join(self.upload.begin(&announced), self.recompress_and_send(layer)).await?.1
+        } else {
+            let lists = future::join_all(sources.iter().map(|source| source.blocks.clone())).await;
+            self.encode(layer, lists, self.store.ingest().context("a file for a delta")?).await?
+        };
+
         debug!(layer = %layer.diff_id, size, delta = file.bytes(), "computed a delta");
         // A small gain does not pay for the node's work.
-        if file.bytes() > size / 4 * 3 {
+        if !sources.is_empty() && file.bytes() > size / 4 * 3 {
             return Ok(None);
         }
 
@@ -160,6 +185,70 @@ impl DeltaPush<'_> {
             delta,
         };
         self.upload.rebuild(&request).await.map(Some)
+    }
+
+    /// Writes a delta without sources, and sends its complete pieces meanwhile.
+    async fn recompress_and_send(&self, layer: &Layer) -> CliResult<(DeltaSummary, Ingest)> {
+        let ingest = self.store.ingest().context("a file for a delta")?;
+        let (queue, pieces) = mpsc::unbounded();
+        let writer = PieceWriter::new(ingest, queue, self.sender.progress.clone()).context("a file for a delta")?;
+
+        let encode = async { self.encode(layer, Vec::new(), writer).await.map(|(summary, it)| (summary, it.finish())) };
+        Ok(future::try_join(encode, self.sender.send_pieces(self.upload, pieces)).await?.0)
+    }
+
+    async fn encode<W: Write + Send + 'static>(
+        &self,
+        layer: &Layer,
+        lists: Vec<Arc<[u8]>>,
+        mut out: W,
+    ) -> CliResult<(DeltaSummary, W)> {
+        let path = self.store.blob_path(&layer.blob);
+        let encode = move || {
+            let lists: Vec<&[u8]> = lists.iter().map(|list| &**list).collect();
+            let summary = delta::encode(decompress(File::open(path)?)?, &lists, &mut out)?;
+            io::Result::Ok((summary, out))
+        };
+        detached(encode).await?.context("failed to read a layer")
+    }
+}
+
+/// Writes a file, and queues each piece of it as soon as that is complete. It fails once the queue is closed.
+struct PieceWriter {
+    ingest: Ingest,
+    file: Arc<File>,
+    /// Where the next piece begins.
+    cut_at: u64,
+    queue: mpsc::UnboundedSender<BlobPiece>,
+    progress: PushProgress,
+}
+
+impl PieceWriter {
+    fn new(ingest: Ingest, queue: mpsc::UnboundedSender<BlobPiece>, progress: PushProgress) -> io::Result<PieceWriter> {
+        let file = Arc::new(File::open(ingest.path())?);
+        Ok(PieceWriter { ingest, file, cut_at: 0, queue, progress })
+    }
+
+    /// Ends the queue. A last, shorter piece is left to the caller.
+    fn finish(self) -> Ingest {
+        self.ingest
+    }
+}
+
+impl Write for PieceWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.ingest.write_all(bytes)?;
+        while self.ingest.bytes() - self.cut_at >= PIECE_BYTES as u64 {
+            let piece = BlobPiece { file: self.file.clone(), offset: self.cut_at };
+            self.progress.add_waiting(PIECE_BYTES as u64);
+            self.queue.unbounded_send(piece).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.cut_at += PIECE_BYTES as u64;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -177,6 +266,20 @@ fn choose_sources(size: u64, replaced: &[u64]) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_complete_pieces_are_queued_while_a_file_grows() {
+        let directory = tempfile::tempdir().unwrap();
+        let ingest = BlobStore::open(directory.path()).unwrap().ingest().unwrap();
+        let (queue, pieces) = mpsc::unbounded();
+        let mut writer = PieceWriter::new(ingest, queue, PushProgress::default()).unwrap();
+
+        for length in [PIECE_BYTES - 1, PIECE_BYTES + 1, PIECE_BYTES - 1] {
+            writer.write_all(&vec![7; length]).unwrap();
+        }
+        assert_eq!(writer.finish().bytes(), 3 * PIECE_BYTES as u64 - 1);
+        assert_eq!(pieces.map(|piece| piece.offset).collect::<Vec<_>>().await, [0, PIECE_BYTES as u64]);
+    }
 
     #[test]
     fn sources_of_a_similar_size_come_first_and_very_different_ones_are_left_out() {

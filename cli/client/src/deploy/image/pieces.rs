@@ -102,12 +102,13 @@ impl PieceSender {
     }
 
     /// Returns whether a large layer arrives sooner than its delta could be computed and applied. On a slow link, the
-    /// probe is abandoned after its first packets.
+    /// probe is abandoned after its first packets. A distant server cannot pass it, so none is sent there.
     pub async fn is_link_fast(&self, upload: &ImageUpload<'_>) -> bool {
         let observed = *lock(&self.bytes_per_second);
-        if observed.is_none() && !self.was_probed.swap(true, Ordering::Relaxed) {
+        let limit = Duration::from_secs_f64(PIECE_BYTES as f64 / FAST_BYTES_PER_SECOND);
+        let can_pass = upload.round_trip().is_none_or(|round_trip| round_trip < limit);
+        if observed.is_none() && can_pass && !self.was_probed.swap(true, Ordering::Relaxed) {
             let probe = probe_piece();
-            let limit = Duration::from_secs_f64(PIECE_BYTES as f64 / FAST_BYTES_PER_SECOND);
             let _ = tokio::time::timeout(limit, self.send_probe(upload, probe)).await;
         }
         lock(&self.bytes_per_second).is_some_and(|speed| speed >= FAST_BYTES_PER_SECOND)

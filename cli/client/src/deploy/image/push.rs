@@ -60,6 +60,8 @@ pub struct ImagePush<'a> {
     pub staging: ImageStaging,
     /// The commit that `image push` runs at, which is empty outside Git. The release of a build has its own.
     pub git_commit: Option<String>,
+    /// How many concurrent requests follow the push. Their connections are opened while the node verifies the image.
+    pub n_next_requests: usize,
     /// What the receiving node had at the last request, and what it has received since.
     receiver: PushReceiver,
     sender: PieceSender,
@@ -105,6 +107,7 @@ impl<'a> ImagePush<'a> {
             namespace,
             staging,
             git_commit: None,
+            n_next_requests: 0,
             receiver,
             sender: PieceSender::default(),
             sent: BTreeSet::new(),
@@ -241,7 +244,8 @@ impl<'a> ImagePush<'a> {
     ) -> CliResult<EngineLookup> {
         self.skip_layers(promised)?;
         let mut exported = source.exported.filter(|it| self.staging.unread_layers(it).is_empty()).cloned();
-        if exported.is_none() {
+        let is_from_build = exported.is_some();
+        if !is_from_build {
             exported = self.push_from(source.engine, source.image, name).await?;
         }
         let exported = match exported {
@@ -251,6 +255,7 @@ impl<'a> ImagePush<'a> {
                 Err(reason) => return Ok(Err(reason)),
             },
         };
+        self.staging.remember_blobs(&exported);
 
         if let Some(PushShortcuts { upload, previous, .. }) = self.shortcuts.get(name) {
             let mut seen = BTreeSet::new();
@@ -258,7 +263,13 @@ impl<'a> ImagePush<'a> {
             let missing: Vec<&Layer> = missing.filter(|layer| seen.insert(&layer.diff_id)).collect();
 
             self.progress().enter(PushStage::Reading);
-            let deltas = DeltaPush { upload, sender: &self.sender, store: &self.staging.store, image: &exported };
+            let deltas = DeltaPush {
+                upload,
+                sender: &self.sender,
+                store: &self.staging.store,
+                image: &exported,
+                may_recompress: is_from_build,
+            };
             let rebuilt = deltas.send(&missing, previous).await?;
 
             self.sent.extend(rebuilt.iter().map(|layer| layer.blob.digest.clone()));
@@ -399,6 +410,7 @@ impl<'a> ImagePush<'a> {
         let pieced = self.sender.send_blobs(upload, &missing, self.receiver.accepts_deltas).await?;
 
         progress.enter(PushStage::Verifying);
+        self.client.open_connections(self.n_next_requests);
         upload.commit(target, &image.manifest.to_string(), &pieced, self.git_commit.as_deref()).await
     }
 

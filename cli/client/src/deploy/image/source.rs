@@ -52,6 +52,7 @@ pub async fn push_all(
     wanted: ImagePushArgs,
     local_store: Option<LocalImages>,
 ) -> CliResult {
+    let client = &client.keeping_connections();
     let work = async {
         // The name in a file is not known yet, but rights and the architecture are better known before it is read.
         let guess = wanted.name.as_deref().unwrap_or(&wanted.image);

@@ -19,6 +19,7 @@ use copepod_oci::{
 };
 use tempfile::TempDir;
 
+use super::engine_blobs::EngineBlobs;
 use crate::{
     error::{CliResult, ErrorContext},
     os,
@@ -35,6 +36,7 @@ pub struct ImageStaging {
     pub store: BlobStore,
     /// The blobs that the cluster has, by the digest of their uncompressed content.
     in_cluster: BTreeMap<Digest, SizedBlob>,
+    engine_blobs: EngineBlobs,
     placeholders: Vec<PathBuf>,
     tags: File,
     _directory: TempDir,
@@ -63,7 +65,11 @@ impl ImageStaging {
             None => TempDir::with_prefix("copepod-push-").context("a temporary directory")?,
         };
 
-        ImageStaging::within(directory, architecture)
+        let mut staging = ImageStaging::within(directory, architecture)?;
+        if let Some(cache) = os::cache_directory("layers").filter(|it| os::create_directory(it, 0o700).is_ok()) {
+            staging.engine_blobs = EngineBlobs::read(cache);
+        }
+        Ok(staging)
     }
 
     fn within(directory: TempDir, architecture: &str) -> CliResult<ImageStaging> {
@@ -73,7 +79,14 @@ impl ImageStaging {
 
         let store = BlobStore::open(&directory.path().join("store")).context(directory.path().display())?;
         let store = store.for_architecture(architecture).without_syncs();
-        Ok(ImageStaging { store, in_cluster: BTreeMap::new(), placeholders: Vec::new(), tags, _directory: directory })
+        Ok(ImageStaging {
+            store,
+            in_cluster: BTreeMap::new(),
+            engine_blobs: EngineBlobs::default(),
+            placeholders: Vec::new(),
+            tags,
+            _directory: directory,
+        })
     }
 
     /// Records a tag before it is created, so that the next push removes it if this command is killed.
@@ -99,7 +112,8 @@ impl ImageStaging {
             let blob: Digest = layer.blob.digest.parse().context("the cluster's list of layers")?;
             let diff_id: Digest = layer.diff_id.parse().context("the cluster's list of layers")?;
 
-            for path in [&blob, &diff_id].map(|digest| self.store.blob_path(digest)) {
+            for digest in [&blob, &diff_id].into_iter().chain(self.engine_blobs.of(&diff_id)) {
+                let path = self.store.blob_path(digest);
                 if !path.exists() {
                     File::create(&path).context(path.display())?;
                     self.placeholders.push(path);
@@ -108,6 +122,11 @@ impl ImageStaging {
             self.in_cluster.entry(diff_id).or_insert((blob, layer.blob.size));
         }
         Ok(())
+    }
+
+    /// Lets later exports skip these layers, even if the cluster has them in another compression.
+    pub fn remember_blobs(&mut self, exported: &StoredImage) {
+        self.engine_blobs.remember(&exported.layers);
     }
 
     pub fn is_in_cluster(&self, diff_id: &Digest) -> bool {
@@ -210,6 +229,24 @@ mod tests {
 
         staging.tags.unlock().unwrap();
         assert_eq!(abandoned_tags(&path).as_deref(), Some("copepod-build:build-1\n"));
+    }
+
+    #[test]
+    fn a_later_command_skips_the_engines_blob_only_if_the_cluster_has_its_content() {
+        let [kept, lost, rebuilt, kept_gzip, lost_gzip] = ["a", "b", "c", "d", "e"].map(|it| Digest::of(it.as_bytes()));
+        let layer = |diff_id: &Digest, blob: &Digest| copepod_oci::Layer {
+            diff_id: diff_id.clone(),
+            blob: blob.clone(),
+            size: 9,
+        };
+        let cache = TempDir::new().unwrap();
+        EngineBlobs::read(cache.path().to_owned()).remember(&[layer(&kept, &kept_gzip), layer(&lost, &lost_gzip)]);
+
+        let mut staging = ImageStaging::within(TempDir::new().unwrap(), "amd64").unwrap();
+        staging.engine_blobs = EngineBlobs::read(cache.path().to_owned());
+        let blob = PushedBlob { digest: rebuilt.to_string(), size: 500 };
+        staging.skip(&[VerifiedLayer { blob, diff_id: kept.to_string() }]).unwrap();
+        assert!(staging.store.has_blob(&kept_gzip) && !staging.store.has_blob(&lost_gzip));
     }
 
     #[test]

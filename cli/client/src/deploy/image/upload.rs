@@ -113,6 +113,10 @@ impl<'a> ImageUpload<'a> {
         self.open("?base=true", &json!(hint)).await
     }
 
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.client.round_trip()
+    }
+
     /// Makes a cheap request, so that the next one finds an open connection.
     pub async fn keep_connection(&self) {
         let _ = self.client.send(Method::GET, "/version", "application/json", Bytes::new()).await;

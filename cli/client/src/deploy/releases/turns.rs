@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use copepod_api::{
     Timestamp,
-    releases::{RELEASE_OF, Release, ReleaseHistory, patience},
+    releases::{RELEASE_OF, Release, ReleaseHistory, ReleaseOrder, patience},
 };
+use copepod_project::facts::ProjectFacts;
 use kube_core::params::ListParams;
 
 use crate::{
@@ -21,6 +22,13 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest and the longest time before a refused attempt is repeated. An attempt sends about twenty requests.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(10);
+
+/// Returns whether the facts of a plan show that it has no release to wait for. The server refuses an order that is
+/// based on a release if another one has come in between.
+pub fn is_known_free(order: &ReleaseOrder, facts: &ProjectFacts) -> bool {
+    let Ok(Some(history)) = facts.history(&order.namespace, &order.project) else { return false };
+    order.based_on.is_some() && history.newest().is_none_or(|newest| !newest.is_under_way())
+}
 
 /// Waits for the outcome of a project's newest release, which would otherwise be superseded, and fail its command.
 /// Returns whether there was such a release, and its turn has ended in time.
