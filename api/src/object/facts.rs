@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 pub(crate) use self::node::PartialNode as NodeHead;
 pub use self::node::{NodeFacts, NodeReadiness};
-use crate::{Meta, Timestamp};
+use crate::{Meta, Timestamp, pod::listening_ports};
 
 /// The facts of the kinds that have any.
 #[derive(Clone, Debug)]
@@ -45,6 +45,8 @@ pub struct PodFacts {
     pub running_since: Option<Timestamp>,
     /// The highest restart count among the containers.
     pub restarts: i32,
+    /// On how many ports a pod without probes listens, if its node reports that.
+    pub n_listening_ports: Option<u8>,
     /// At most one of each address family.
     pub addresses: Vec<Box<str>>,
     pub hostname: Option<Box<str>>,
@@ -58,6 +60,7 @@ impl PodFacts {
         ready_since: None,
         running_since: None,
         restarts: 0,
+        n_listening_ports: None,
         addresses: Vec::new(),
         hostname: None,
         subdomain: None,
@@ -121,6 +124,8 @@ struct Condition<'a> {
     type_: Text<'a>,
     #[serde(borrow)]
     status: Text<'a>,
+    #[serde(borrow)]
+    message: Text<'a>,
     last_transition_time: Option<Timestamp>,
 }
 
@@ -151,7 +156,8 @@ impl PartialPod<'_> {
     pub fn facts(&self) -> PodFacts {
         let owned = |text: &Text<'_>| text.as_deref().filter(|text| !text.is_empty()).map(Box::from);
         let status = &self.status;
-        let ready = ready(&status.conditions).filter(|ready| ready.status.as_deref() == Some("True"));
+        let ready = condition(&status.conditions, "Ready").filter(|ready| ready.status.as_deref() == Some("True"));
+        let listening = condition(&status.conditions, listening_ports::CONDITION);
         let mut addresses: Vec<Box<str>> =
             status.pod_ips.iter().flatten().filter_map(|address| owned(&address.ip)).collect();
         if addresses.is_empty() {
@@ -177,6 +183,7 @@ impl PartialPod<'_> {
                 .map(|container| container.restart_count)
                 .max()
                 .unwrap_or(0),
+            n_listening_ports: listening.map(|it| listening_ports::count(it.message.as_deref().unwrap_or_default())),
             addresses,
             hostname: owned(&self.spec.hostname),
             subdomain: owned(&self.spec.subdomain),
@@ -184,9 +191,8 @@ impl PartialPod<'_> {
     }
 }
 
-/// The condition `Ready`.
-fn ready<'c, 'a>(conditions: &'c Option<Vec<Condition<'a>>>) -> Option<&'c Condition<'a>> {
-    conditions.iter().flatten().find(|condition| condition.type_.as_deref() == Some("Ready"))
+fn condition<'c, 'a>(conditions: &'c Option<Vec<Condition<'a>>>, type_: &str) -> Option<&'c Condition<'a>> {
+    conditions.iter().flatten().find(|condition| condition.type_.as_deref() == Some(type_))
 }
 
 #[cfg(test)]

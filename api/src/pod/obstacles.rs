@@ -7,7 +7,7 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::site_check;
+use super::{listening_ports, site_check};
 pub use crate::failure_kinds::{PullFailureKind, VolumeFailureKind};
 use crate::kubernetes_messages;
 
@@ -75,11 +75,10 @@ impl StartObstacle {
     }
 }
 
-/// Whether a type of condition is one of this module or of `site_check`. Only the pod's agent writes those.
+/// Whether a type of condition is one of this module, `site_check` or `listening_ports`. Only the pod's agent writes those.
 pub fn is_obstacle_condition(type_: &str) -> bool {
-    [IMAGE_CONDITION_PREFIX, VOLUME_CONDITION_PREFIX, site_check::CONDITION_PREFIX]
-        .iter()
-        .any(|prefix| type_.starts_with(prefix))
+    let prefixes = [IMAGE_CONDITION_PREFIX, VOLUME_CONDITION_PREFIX, site_check::CONDITION_PREFIX];
+    type_ == listening_ports::CONDITION || prefixes.iter().any(|prefix| type_.starts_with(prefix))
 }
 
 /// Whether the pod's node keeps it from starting, because another pod of its workload writes to one of its volumes.

@@ -23,3 +23,4 @@ pub mod replicationcontroller;
 pub mod rollout_hold;
 pub(crate) mod set_context;
 pub mod statefulset;
+pub(crate) mod warm_up;

@@ -6,6 +6,7 @@ mod tunnel_mode;
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
+pub use copepod_api::pod::listening_ports::ListeningPorts;
 use copepod_api::{cidr::IpNet, compose::port_scopes::PortScopes, node::ports::NodePortReport};
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use tokio::sync::watch;
@@ -97,6 +98,10 @@ pub trait NetworkBackend: Send + Sync + 'static {
     /// The addresses that `attach` has returned for a pod, also to an earlier agent. Empty if they are not known.
     fn addresses(&self, _pod: &PodRef) -> Vec<IpAddr> {
         Vec::new()
+    }
+    /// The ports on which the programs in a pod's network namespace listen. `None` if they cannot be seen.
+    async fn listening_ports(&self, _netns: &Path) -> Option<ListeningPorts> {
+        None
     }
     /// Configures the data path. When this returns, every new connection on this node follows `cluster`: the agent then
     /// acknowledges the revision, and pods elsewhere stop because of that. After an error, the agent calls it again.

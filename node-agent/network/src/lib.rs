@@ -12,6 +12,7 @@ mod dns;
 mod docker_resolver;
 mod error;
 pub mod firewall;
+mod listeners;
 mod netfilter;
 mod netns_thread;
 mod node_network;
@@ -34,6 +35,7 @@ pub use dns::resolv_conf::{DnsConfig, DnsPolicy, RESOLV_CONF, host_resolv_conf, 
 pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main, offline::OfflineDns};
 pub use docker_resolver::add_docker_resolver;
 pub use error::NetworkError;
+pub use listeners::{listening_sockets, pod_listening_ports};
 pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
 pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, UplinkPolicy, reachability::is_ipv6_only};
 pub use node_network::{
@@ -49,4 +51,4 @@ pub use routing::vxlan::PORT as TUNNEL_PORT;
 pub use services::{
     ExternalIp, HostPortForward, Protocol, Service, ServiceEndpoint, ServiceHost, ServiceNetwork, ServicePort, Withheld,
 };
-pub use sock_diag::{ListeningSocket, tcp_listeners};
+pub use sock_diag::ListeningSocket;

@@ -1,8 +1,8 @@
 //! The sandboxes of pods, with their network and their checkpoint.
 
-use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
-use copepod_api::{Timestamp, compose::port_scopes::PortScopes};
+use copepod_api::{Timestamp, compose::port_scopes::PortScopes, pod::listening_ports::ListeningPorts};
 use copepod_assignments::NodeViewReader;
 use copepod_host::{AgentBackends, NodeInfo, cgroup_parent, container_logs::directories, pod_ref};
 use copepod_interfaces::{
@@ -61,6 +61,10 @@ impl PodSandboxes {
             true => self.node.host_ips.clone(),
             false => self.network.addresses(&pod_ref(pod)).iter().map(ToString::to_string).collect(),
         }
+    }
+
+    pub async fn listening_ports(&self, netns: &Path) -> Option<ListeningPorts> {
+        self.network.listening_ports(netns).await
     }
 
     /// `accepted_at` is when the agent accepted the pod.

@@ -8,6 +8,7 @@ mod actions;
 mod handle;
 mod message;
 mod outcomes;
+mod port_watch;
 mod supervision;
 
 use std::{
@@ -193,6 +194,10 @@ impl PodWorker {
             .iter()
             .filter_map(|(name, seen)| seen.running().map(|(run, _)| (name.clone(), run.id.clone())))
             .collect();
+        if let Some(watch) = running.first().and_then(|(name, _)| self.port_watch(name)) {
+            // The first report must not withdraw the ports that the previous agent has reported.
+            self.observed.listening_ports = Box::pin(watch.ports()).await;
+        }
         for (name, id) in running {
             self.wait_for(&name, &id);
         }
@@ -341,6 +346,7 @@ impl PodWorker {
             }
             WorkerMessage::Done(key, outcome) => self.done(key, *outcome),
             WorkerMessage::Downloaded(container, download) => self.seen(&container).download = Some(download),
+            WorkerMessage::Listening(ports) => self.observed.listening_ports = ports,
             WorkerMessage::VolumeStalled(error) => self.volumes_prepared(Err(*error), Timestamp::now()),
             WorkerMessage::Exited(exited) => self.exited(*exited),
             WorkerMessage::SandboxLost(id) if id == self.current_sandbox() => self.sandbox_is_lost(),

@@ -11,6 +11,7 @@ use std::{
 use copepod_api::{
     compose::tasks::ServiceRestart,
     pod::{
+        listening_ports::ListeningPorts,
         obstacles::{PullFailureKind, StartObstacle},
         resource_requests::ResourceAmounts,
     },
@@ -40,6 +41,8 @@ pub struct ObservedPod {
     pub containers: BTreeMap<String, Box<ObservedContainer>>,
     /// The host port that this pod needs and another pod has.
     pub port_conflict: Option<String>,
+    /// The ports on which the pod listens, if they are watched.
+    pub listening_ports: Option<ListeningPorts>,
     /// Why the node rejects a pod that has not started.
     pub refused: Option<PodFailure>,
     /// The pod failed as a whole.

@@ -4,6 +4,7 @@ use copepod_api::{
     NODE_LOST, Timestamp,
     compose::tasks::RESTART_LIMIT_REACHED,
     pod::{
+        listening_ports,
         obstacles::{self, StartObstacle},
         site_check,
         status::terminated,
@@ -516,7 +517,7 @@ fn conditions(
         .collect()
 }
 
-/// The kinds of the failures of volumes and pulls, the progress of long pulls, and the checks of sites.
+/// The kinds of the failures of volumes and pulls, the progress of long pulls, the checks of sites, and the open ports.
 fn obstacle_conditions(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> Vec<PodCondition> {
     let has_volume =
         |name: &str| pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|it| it.name == name);
@@ -536,7 +537,11 @@ fn obstacle_conditions(pod: &Pod, observed: &ObservedPod, now: Timestamp) -> Vec
         SiteCheck::Failing { message, .. } => Some((site_check::condition_type(name), no("SiteFails", message))),
         SiteCheck::Passed => Some((site_check::condition_type(name), yes())),
     });
-    let all = all.map(|(type_, reason)| (type_, no(reason, ""))).chain(downloads).chain(site_checks);
+    let listening = observed.listening_ports.as_ref().map(|ports| {
+        let value = ConditionValue { yes: !ports.is_empty(), reason: String::new(), message: ports.to_string() };
+        (listening_ports::CONDITION.to_owned(), value)
+    });
+    let all = all.map(|(type_, reason)| (type_, no(reason, ""))).chain(downloads).chain(site_checks).chain(listening);
     all.map(|(type_, said)| condition(&type_, said, pod, observed, now)).collect()
 }
 

@@ -65,7 +65,7 @@ struct Status<'a> {
 impl PartialNode<'_> {
     pub fn facts(&mut self) -> NodeFacts {
         NodeFacts {
-            health: match super::ready(&self.status.conditions).and_then(|ready| ready.status.as_deref()) {
+            health: match super::condition(&self.status.conditions, "Ready").and_then(|ready| ready.status.as_deref()) {
                 Some("True") => NodeReadiness::Ready,
                 Some("Unknown") => NodeReadiness::Unknown,
                 Some(_) | None => NodeReadiness::NotReady,

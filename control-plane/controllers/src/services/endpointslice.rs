@@ -114,6 +114,7 @@ fn facts(pod: &Object) -> impl PartialEq + use<'_> {
         pod.meta.is_terminating(),
         pod.node.as_deref(),
         facts.is_ready,
+        facts.n_listening_ports,
         facts.has_ended(),
         &facts.addresses,
     )

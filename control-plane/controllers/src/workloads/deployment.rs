@@ -58,7 +58,10 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         }
     } else if key.resource == resource::PODS && event.kind != WatchEventKind::Added {
         // A stop-first rollout waits for the last old pod, which its set does not count any more, and for its images.
+        // Any rollout waits for the ports of its young pods.
+        let n_ports_before = event.previous.as_ref().and_then(|pod| pod.facts().n_listening_ports);
         let is_awaited = event.kind == WatchEventKind::Deleted
+            || event.object.facts().n_listening_ports != n_ports_before
             || pods::has_ended(&event.object)
             || event.object.meta.annotations.contains_key(NEXT_IMAGES);
         let may_fail = !pods::is_ready(&event.object) || event.object.facts().restarts > 0;

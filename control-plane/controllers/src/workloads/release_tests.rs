@@ -1,6 +1,8 @@
 //! Releases that fail: the minimum uptime of containers without probes, and automatic rollback.
 
 use copepod_api::{
+    compose::PROJECT_LABEL,
+    pod::listening_ports,
     resource::{ENDPOINT_SLICES, PODS},
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, MIN_UPTIME, WATCH_SECONDS},
 };
@@ -78,6 +80,21 @@ impl ControllerFixture {
         slice["endpoints"].as_array().unwrap().iter().filter(|it| it["conditions"]["ready"] == true).count()
     }
 
+    /// Reports the open ports of all pods of an image. `None` is the report of a node that cannot see them.
+    fn listen(&mut self, image: &str, ports: Option<&str>) {
+        let pods = self.view.objects(&PODS, None).filter(|pod| pod.value()["spec"]["containers"][0]["image"] == image);
+        for key in pods.map(|pod| pod.key.to_string()).collect::<Vec<_>>() {
+            self.edit(&key, |pod| {
+                let conditions = pod["status"]["conditions"].as_array_mut().unwrap();
+                conditions.retain(|it| it["type"] != listening_ports::CONDITION);
+                conditions.extend(
+                    ports.map(|it| json!({"type": listening_ports::CONDITION, "status": "True", "message": it})),
+                );
+            });
+        }
+        self.run_until_stable();
+    }
+
     fn progress(&self) -> String {
         let status = self.value(&self.key(WEB))["status"].take();
         let condition = status["conditions"].as_array().unwrap().iter().find(|it| it["type"] == "Progressing").unwrap();
@@ -109,6 +126,8 @@ fn rolling(replicas: usize, change: impl FnOnce(&mut Value)) -> ControllerFixtur
     world
 }
 
+const ROLLBACK_SETTINGS: [fn(&mut Value); 2] = [|_| (), without_rollback];
+
 fn without_rollback(web: &mut Value) {
     web["metadata"]["annotations"] = json!({});
 }
@@ -121,8 +140,8 @@ fn as_site(web: &mut Value) {
 
 #[test]
 fn any_number_of_replicas_waits_for_the_first_pod_and_for_the_last() {
-    for replicas in [2, 3, 8] {
-        let mut world = rolling(replicas, without_rollback);
+    for (replicas, change) in [2, 3, 8].into_iter().flat_map(|n| ROLLBACK_SETTINGS.map(|change| (n, change))) {
+        let mut world = rolling(replicas, change);
         world.pass(5);
         assert_eq!(["timed:1", "timed:2"].map(|image| world.n_pods_of(image)), [replicas, 1]);
 
@@ -150,13 +169,47 @@ fn a_site_keeps_all_its_endpoints_while_young_pods_replace_old_ones() {
 }
 
 #[test]
-fn young_pods_that_get_no_traffic_replace_no_old_ones() {
-    let mut world = rolling(4, |_| ());
-    for second in 0..30 {
-        assert_eq!(world.n_ready_endpoints(), 4, "after {second} s");
-        world.pass(1);
+fn a_young_pod_gets_traffic_and_replaces_an_old_one_once_it_listens() {
+    for change in ROLLBACK_SETTINGS {
+        let mut world = rolling(4, change);
+        let service = "services default/web";
+        world.edit(service, |service| service["metadata"]["labels"] = json!({PROJECT_LABEL: "shop"}));
+        world.listen("timed:1", Some("80/TCP 9100/TCP"));
+        world.listen("timed:2", Some("8080/TCP 9100/TCP"));
+        world.pass(6);
+
+        for n_old in [3, 2, 1] {
+            world.pass(2);
+            assert_eq!((world.n_pods_of("timed:1"), world.n_ready_endpoints()), (n_old, 4));
+            world.listen("timed:2", Some("9100/TCP"));
+            assert_eq!(world.n_pods_of("timed:1"), n_old, "one of two ports is not enough");
+            world.listen("timed:2", Some("8080/TCP 9100/TCP"));
+        }
+        assert_eq!((world.n_pods_of("timed:1"), world.n_ready_endpoints()), (0, 4));
     }
-    assert_eq!(world.summary_of("pods"), "4 × pod of timed:2");
+}
+
+#[test]
+fn a_kubernetes_service_has_every_ready_pod_as_an_endpoint() {
+    let mut world = rolling(4, without_rollback);
+    world.listen("timed:1", Some("80/TCP"));
+    assert_eq!(world.n_ready_endpoints(), 5);
+}
+
+#[test]
+fn each_pod_waits_in_turn_if_it_is_slow_to_listen_or_ports_are_not_reported() {
+    for change in ROLLBACK_SETTINGS {
+        for old_ports in [Some("80/TCP"), None] {
+            let mut world = rolling(4, change);
+            world.listen("timed:1", old_ports);
+            for n_old in [4, 3, 2, 1] {
+                assert_eq!(world.n_pods_of("timed:1"), n_old);
+                assert!(world.n_ready_endpoints() >= 4);
+                world.pass(6);
+            }
+            assert_eq!(world.summary_of("pods"), "4 × pod of timed:2");
+        }
+    }
 }
 
 #[test]
@@ -192,8 +245,6 @@ fn a_rollback_keeps_the_young_pods_that_have_replaced_old_ones() {
     world.bounds("web", 3, 6);
     world.crash("timed:2", "Error");
     assert!(world.progress().contains("Rolled back"), "{}", world.progress());
-
-    // The old pods have no probes, so the rollback waits for each of them.
     world.pass(30);
     assert_eq!(world.summary_of("pods"), "4 × pod of timed:1");
 }

@@ -13,6 +13,7 @@ use copepod_api::{
     compose::{self, isolation},
     json::set_field,
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
+    pod::listening_ports::ListeningPorts,
     service_cidrs,
 };
 use copepod_base::{addresses::outbound_ipv6, lock};
@@ -476,6 +477,11 @@ impl NetworkBackend for EmbeddedNetworkBackend {
 
     fn addresses(&self, pod: &PodRef) -> Vec<IpAddr> {
         self.node.address_of(&pod.uid).map(|address| self.layout.pod_addresses(address)).unwrap_or_default()
+    }
+
+    async fn listening_ports(&self, netns: &Path) -> Option<ListeningPorts> {
+        let ports = copepod_network::pod_listening_ports(netns).await;
+        ports.inspect_err(|error| tracing::debug!(%error, ?netns, "cannot list the ports of a pod")).ok()
     }
 
     async fn apply(&self, cluster: &ClusterNetworkState) -> Result<(), BackendError> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::Timestamp;
+use copepod_api::{Timestamp, pod::listening_ports::ListeningPorts};
 use copepod_interfaces::{ContainerImageConfig, Exit, PullError};
 use copepod_pods::{
     ActionKey, ImageDownload, PodFailure, ProbeKind, RunResources, RunSetup, site_check::SiteComparison,
@@ -34,6 +34,8 @@ pub(crate) enum WorkerMessage {
     Done(ActionKey, Box<PodActionOutcome>),
     /// The progress of the pull for this container.
     Downloaded(String, ImageDownload),
+    /// The ports on which the pod listens, or `None` if they cannot be seen.
+    Listening(Option<ListeningPorts>),
     /// The preparation of a volume takes too long. Its action is still running.
     VolumeStalled(Box<VolumeError>),
     Exited(Box<ContainerExitReport>),

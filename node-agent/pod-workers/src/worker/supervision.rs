@@ -107,6 +107,7 @@ impl PodWorker {
                 | WorkerMessage::Exited(_)
                 | WorkerMessage::SandboxLost(_)
                 | WorkerMessage::RetryDue(_)
+                | WorkerMessage::Listening(_)
                 | WorkerMessage::TaskPanicked => (),
             }
         }

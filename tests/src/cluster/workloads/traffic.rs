@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use crate::cluster::harness::{HELLO, HttpLoad, LabCluster, fetch, hello_manifest, string};
+use crate::cluster::harness::{BUSYBOX, HELLO, HttpLoad, LabCluster, fetch, hello_manifest, string};
 
 fn node_ports(cluster: &LabCluster) -> Vec<String> {
     ["n1", "n2", "n3"].iter().map(|node| format!("{}:30080", cluster.node_address(node))).collect()
@@ -81,6 +81,32 @@ fn a_rolling_update_loses_no_request() {
     for greeting in ["one", "two", "three"] {
         assert!(answers.keys().any(|answer| answer.starts_with(greeting)), "{greeting} answered: {answers:?}");
     }
+}
+
+#[test]
+#[ignore = "needs root, cluster"]
+fn a_service_without_a_health_check_gets_no_request_before_it_listens() {
+    let cluster = LabCluster::up(1, 1);
+    let file = cluster.directory().join("compose.yaml").display().to_string();
+    let release = |word: &str| {
+        let script =
+            format!("trap exit TERM; echo {word} >/tmp/page; sleep 1; busybox httpd -f -p 8080 -h /tmp & wait");
+        let api = json!({"image": BUSYBOX, "command": ["-c", script], "ports": ["8088:8080"], "scale": 3});
+        std::fs::write(&file, json!({"name": "shop", "services": {"api": api}}).to_string()).unwrap();
+        cluster.ok(&["apply", "-f", &file]);
+    };
+    release("old");
+    cluster.until("all pods listen", || {
+        let conditions = |pod: &serde_json::Value| pod["status"]["conditions"].to_string();
+        cluster.items(&["pods"]).iter().filter(|pod| conditions(pod).contains("8080/TCP")).count() == 3
+    });
+    let address = format!("{}:8088", cluster.node_address("n1"));
+    cluster.until("it answers", || fetch(&address, "/page").is_ok());
+
+    let load = HttpLoad::on(vec![address], "/page", 2);
+    release("new");
+    let (answers, failures) = load.end();
+    assert!(failures.is_empty() && answers.keys().eq(["new", "old"]), "{answers:?} {failures:?}");
 }
 
 #[test]

@@ -1,20 +1,23 @@
 //! Pods that get no traffic while a service has better ones.
 //!
 //! A pod of a Deployment with automatic rollback waits for its minimum uptime, so that a release that exits at once costs
-//! no request. If it has passed probes, it is enough that one pod of its ReplicaSet has lasted, because the rollout then
-//! removes old pods for it. The name of a Compose service leads to pods that are not healthy only while there are no others.
+//! no request. If the pod is warm (`workloads/warm_up.rs`), it is enough that one pod of its ReplicaSet has lasted, because
+//! the rollout then removes old pods for it.
+//!
+//! The name of a Compose service leads to pods that are not healthy, or young and not yet warm, only while there are no
+//! others.
 
-use std::collections::BTreeMap;
+use std::{cell::OnceCell, collections::BTreeMap};
 
 use copepod_api::{
-    Meta, Object, Timestamp,
+    Meta, Object, Timestamp, TypedObject,
     compose::PROJECT_LABEL,
-    k8s_openapi::api::{apps::v1::ReplicaSet, discovery::v1::Endpoint},
+    k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::PodTemplateSpec, discovery::v1::Endpoint},
     rollouts::{self, AUTO_ROLLBACK},
 };
 use copepod_store::View;
 
-use crate::pods;
+use crate::{pods, workloads::warm_up::WarmUp};
 
 pub struct EndpointProbation<'a> {
     view: &'a View,
@@ -30,8 +33,10 @@ pub struct EndpointProbation<'a> {
 
 #[derive(Default)]
 struct SetProbation {
-    min_uptime: u32,
-    may_end_early: bool,
+    set: Option<TypedObject<ReplicaSet>>,
+    is_guarded: bool,
+    /// Only needed while the set has young pods.
+    warm_up: OnceCell<WarmUp>,
     has_lasting_pod: bool,
 }
 
@@ -48,13 +53,17 @@ impl<'a> EndpointProbation<'a> {
 
         let owner = pod.meta.controller().filter(|owner| owner.kind == "ReplicaSet").map_or("", |owner| &*owner.name);
         let set = self.sets.entry(owner).or_insert_with(|| SetProbation::of(self.view, pod.key.namespace(), owner));
-        let due = pods::uptime_due(pod, set.min_uptime, self.now);
+        let due = pods::uptime_due(pod, set.template().map_or(0, rollouts::min_uptime), self.now);
+        let due = due.filter(|_| set.is_guarded || self.is_of_compose && set.is_warm(self.view, pod) == Some(false));
         set.has_lasting_pod |= serves && due.is_none();
 
         self.next_change = [self.next_change, due].into_iter().flatten().min();
         self.has_better |= serves && due.is_none();
         if due.is_some() || self.is_of_compose && !serves {
-            let may_end_early = set.may_end_early && serves && pod.facts().restarts == 0;
+            let may_end_early = serves
+                && pod.facts().restarts == 0
+                && set.template().is_some_and(rollouts::is_proven_by_one_pod)
+                && set.is_warm(self.view, pod) == Some(true);
             self.doubtful.insert(&pod.meta.uid, may_end_early.then_some(owner));
         }
     }
@@ -75,15 +84,16 @@ impl<'a> EndpointProbation<'a> {
 impl SetProbation {
     fn of(view: &View, namespace: &str, name: &str) -> SetProbation {
         let set = view.get::<ReplicaSet>(namespace, name);
-        let set = set.filter(|set| set.meta().annotations.get(AUTO_ROLLBACK) == Some("true"));
-        let Some(template) = set.as_ref().and_then(|set| set.spec.as_ref()?.template.as_ref()) else {
-            return SetProbation::default();
-        };
+        let is_guarded = set.as_ref().is_some_and(|set| set.meta().annotations.get(AUTO_ROLLBACK) == Some("true"));
+        SetProbation { set, is_guarded, ..SetProbation::default() }
+    }
 
-        SetProbation {
-            min_uptime: rollouts::min_uptime(template),
-            may_end_early: rollouts::has_probes(template) && rollouts::is_proven_by_one_pod(template),
-            has_lasting_pod: false,
-        }
+    fn template(&self) -> Option<&PodTemplateSpec> {
+        self.set.as_ref()?.spec.as_ref()?.template.as_ref()
+    }
+
+    fn is_warm(&self, view: &View, pod: &Object) -> Option<bool> {
+        let (set, template) = self.set.as_ref().zip(self.template())?;
+        self.warm_up.get_or_init(|| WarmUp::of(view, set.object(), template)).is_warm(pod)
     }
 }
