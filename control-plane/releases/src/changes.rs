@@ -12,17 +12,11 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{
-    ReleaseDraft, is_restorable,
-    previous_states::{applied_keys, manifests_by_key},
-    snapshot,
-    writes::target,
-};
+use crate::{ReleaseDraft, is_restorable, previous_states::applied_keys, snapshot, writes::target};
 
 /// Returns `ReleaseContent::changes` for a draft that is about to start.
 pub fn record(view: &View, draft: &ReleaseDraft, changed: &BTreeSet<Key>) -> Vec<(RequestTarget, PreviousState)> {
     let live = draft.history.live();
-    let released = live.map(|live| manifests_by_key(view, live)).unwrap_or_default();
 
     let mut changes = BTreeMap::new();
     for (key, next) in draft.targets().into_iter().filter(|(key, _)| changed.contains(key)) {
@@ -36,7 +30,7 @@ pub fn record(view: &View, draft: &ReleaseDraft, changed: &BTreeSet<Key>) -> Vec
 
         // A reference avoids another copy of large configuration files.
         let snapshot = snapshot::take(object, next);
-        let state = match live.zip(released.get(&key)) {
+        let state = match live.and_then(|live| Some((live, draft.history.manifest(view, live, &key)?))) {
             Some((live, manifest)) if is_equal(manifest, &snapshot) => PreviousState::Released(live.spec.number),
             _ => PreviousState::Manifest(with_managers(snapshot, object)),
         };

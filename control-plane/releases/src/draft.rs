@@ -6,8 +6,8 @@ use copepod_api::{
     CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, RELEASE_CONFLICT, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleaseSpec, ReleasedObject,
-        content::ReleaseContent, is_record,
+        MIGRATION, RELEASE_CONFLICT, ReleaseCause, ReleaseOrder, ReleaseSpec, ReleasedObject, content::ReleaseContent,
+        is_record,
     },
     resource::JOBS,
     validation::names,
@@ -16,7 +16,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    images, kept_access,
+    CachedHistory, images, kept_access,
     ownership::ProjectMarks,
     steps::{self, Member},
     writes::{self, ReleaseWriter},
@@ -27,7 +27,7 @@ const TEXT_BYTES_MAX: usize = 512;
 
 pub struct ReleaseDraft {
     pub namespace: String,
-    pub(crate) history: ReleaseHistory,
+    pub(crate) history: CachedHistory,
     pub(crate) spec: ReleaseSpec,
     pub(crate) content: ReleaseContent,
     /// Explains to the user which objects a rollback leaves alone.
@@ -45,7 +45,7 @@ impl ReleaseDraft {
         let partial = order.partial;
         let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, built, digests, source, .. } =
             order;
-        let history = crate::history(view, &namespace, &project);
+        let history = CachedHistory::new(crate::history(view, &namespace, &project));
         if based_on.is_some_and(|number| number != history.live().map_or(0, |live| live.spec.number)) {
             return Err(Status::new(409, RELEASE_CONFLICT, format!("another release of {project} came in between")));
         }
@@ -79,7 +79,7 @@ impl ReleaseDraft {
         }
         let cause = if content.options.changes_variables { ReleaseCause::Variables } else { ReleaseCause::Apply };
         if cause == ReleaseCause::Variables {
-            content.deletions.retain(|(target, _)| !kept_access::is_kept_object(view, &project, &target.key()));
+            content.deletions.retain(|(target, _)| !kept_access::is_kept_object(view, &history, &target.key()));
         }
         let builds = crate::pushed_tags::before_builds(view, &namespace, &built);
         let spec = ReleaseSpec { project, cause, commit, note, partial, builds, ..ReleaseSpec::default() };
@@ -97,7 +97,7 @@ impl ReleaseDraft {
 
     pub(crate) fn new(
         namespace: String,
-        history: ReleaseHistory,
+        history: CachedHistory,
         mut spec: ReleaseSpec,
         mut content: ReleaseContent,
         members: Vec<Member>,
@@ -156,7 +156,13 @@ impl ReleaseDraft {
     }
 
     pub(crate) fn writer<'a>(&'a self, view: &'a View) -> ReleaseWriter<'a> {
-        ReleaseWriter { view, namespace: &self.namespace, spec: &self.spec, content: &self.content }
+        ReleaseWriter {
+            view,
+            namespace: &self.namespace,
+            history: &self.history,
+            spec: &self.spec,
+            content: &self.content,
+        }
     }
 
     /// All steps at once, for a forecast.
@@ -201,18 +207,18 @@ impl ReleaseDraft {
 
 /// Adds what stays without being applied again, such as the objects of the project's other files, or a service of
 /// another profile. So every release describes the complete project.
-pub(crate) fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
+pub(crate) fn carry_over(view: &View, history: &CachedHistory, spec: &mut ReleaseSpec, content: &mut ReleaseContent) {
     let Some(live) = history.live() else { return };
 
     // Lost content must not keep the next release out.
-    let Ok(released) = crate::content(view, live) else { return };
+    let Some(released) = history.content(view, live) else { return };
     let namespace = &live.metadata.namespace;
     let marks = ProjectMarks::new(&spec.project, released.manifests.iter().chain(&content.manifests));
 
     let applied = spec.objects.iter().map(|object| object.key(namespace));
     let written: BTreeSet<Key> = applied.chain(content.deletions.iter().map(|(target, _)| target.key())).collect();
 
-    for (object, manifest) in live.spec.objects.iter().zip(released.manifests) {
+    for (object, manifest) in live.spec.objects.iter().zip(&released.manifests) {
         let key = object.key(namespace);
         let stays = if key.resource == JOBS {
             // A migration that a rollback has skipped must not run with the next apply of the same code.
@@ -225,7 +231,7 @@ pub(crate) fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut Relea
         };
 
         if stays && !written.contains(&key) {
-            let mut carried = (ReleasedObject { step: None, ..object.clone() }, manifest);
+            let mut carried = (ReleasedObject { step: None, ..object.clone() }, manifest.clone());
             crate::pins::follow_moved_pins(view, &key, history, &mut carried);
             spec.objects.push(carried.0);
             content.manifests.push(carried.1);
@@ -233,7 +239,7 @@ pub(crate) fn carry_over(view: &View, history: &ReleaseHistory, spec: &mut Relea
     }
 
     if spec.partial {
-        content.source = released.source;
+        content.source = released.source.clone();
     }
 }
 

@@ -62,8 +62,13 @@ pub fn changed(view: &View, release: &Release) -> Vec<String> {
         }
     }
 
-    // A workload that another project has taken is no longer part of the release.
+    // A workload that another project has taken is no longer part of the release. The content, which is slow to decode,
+    // only adds other names of this project.
+    let by_name = ProjectMarks::new(&release.spec.project, []);
+    let may_be_taken =
+        |it: &ReleasedObject| differing.contains_key(&it.label()) && by_name.is_taken(view, &it.key(namespace));
     if !differing.is_empty()
+        && workloads(view, namespace, &release.spec).any(may_be_taken)
         && let Ok(content) = crate::content(view, release)
     {
         let marks = ProjectMarks::new(&release.spec.project, &content.manifests);

@@ -6,7 +6,7 @@
 use copepod_api::{
     CollectMap, Key, Object, Patch, Request, RequestAction, group_version,
     json::{self, at, each, find_mut, map_at, set_field, text_at},
-    releases::{ReleaseCause, ReleaseSpec},
+    releases::{Release, ReleaseCause, ReleaseSpec},
     request::TxnPurpose,
     resource::{INGRESSES, SECRETS},
 };
@@ -17,16 +17,22 @@ use copepod_gateways::access_changes::{
 use copepod_store::View;
 use serde_json::{Value, json};
 
-use crate::{config_data, label, members_of, ownership::is_own_apply, snapshot, steps::Member};
+use crate::{CachedHistory, config_data, label, ownership::is_own_apply, snapshot};
 
 /// Changes or drops requests of a rollback. Returns the line that reports what is kept.
-pub fn keep(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &mut Vec<Request>) -> Option<String> {
+pub fn keep(
+    view: &View,
+    namespace: &str,
+    history: &CachedHistory,
+    spec: &ReleaseSpec,
+    requests: &mut Vec<Request>,
+) -> Option<String> {
     requests.first().filter(|first| matches!(first.options.purpose, Some(TxnPurpose::Rollback(_))))?;
 
     let routes = requests.iter().filter(|request| is_route(&request.target.key()));
     let mut writes: RouteWrites = routes.map(|it| (it.target.key(), applied_manifest(it).cloned())).collect_map();
     let recreates_route = writes.iter().any(|(key, manifest)| manifest.is_some() && view.object(key).is_none());
-    let released = if recreates_route { later_routes(view, namespace, spec) } else { Vec::new() };
+    let released = if recreates_route { later_routes(view, namespace, history, spec) } else { Vec::new() };
     let known = with_deleted_routes(view, released);
     let secrets = keep_rules(&known, namespace, &mut writes, |live| snapshot::take(live, &Value::Null));
 
@@ -56,55 +62,60 @@ pub fn keep(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &mut Vec
 
 /// Returns the manifest that a change of variables writes instead of `sent`, so that an Ingress or the Secret of a rule
 /// keeps what the variables do not alter.
-pub fn kept_with_variables(view: &View, spec: &ReleaseSpec, key: &Key, sent: &Value) -> Option<Value> {
+pub fn kept_with_variables(
+    view: &View,
+    history: &CachedHistory,
+    spec: &ReleaseSpec,
+    key: &Key,
+    sent: &Value,
+) -> Option<Value> {
     let live = view.object(key).filter(|_| spec.cause == ReleaseCause::Variables)?;
-    let mut manifest = sent.clone();
     if key.resource == INGRESSES {
-        keep_unaltered_rules(live, &converted_manifest(view, &spec.project, key)?, &mut manifest);
+        let mut manifest = sent.clone();
+        keep_unaltered_rules(live, converted_manifest(view, history, key)?, &mut manifest);
         return Some(with_ownership(manifest, Some(sent), Some(live)));
     }
 
-    if key.resource != SECRETS || !changes_data(live, Some(sent)) || !secrets(view, key.namespace()).contains(key) {
+    if key.resource != SECRETS || !secrets(view, key.namespace()).contains(key) || !changes_data(live, Some(sent)) {
         return None;
     }
-    let released = converted_manifest(view, &spec.project, key)?;
+    let released = converted_manifest(view, history, key)?;
+    let mut manifest = sent.clone();
     json::remove(&mut manifest, "stringData");
     json::copy_field(&mut manifest, "data", &live.to_value());
-    (config_data::entries(&SECRETS, &released) == config_data::entries(&SECRETS, sent)).then_some(manifest)
+    (config_data::entries(&SECRETS, released) == config_data::entries(&SECRETS, sent)).then_some(manifest)
 }
 
 /// Returns whether an Ingress or the Secret of a rule exists although the live release's files do not have it, as when
 /// a rollback has kept it. A change of variables must not delete it.
-pub fn is_kept_object(view: &View, project: &str, key: &Key) -> bool {
+pub fn is_kept_object(view: &View, history: &CachedHistory, key: &Key) -> bool {
     let is_of_rule =
         key.resource == INGRESSES || key.resource == SECRETS && secrets(view, key.namespace()).contains(key);
-    is_of_rule && converted_manifest(view, project, key).is_none()
+    is_of_rule && converted_manifest(view, history, key).is_none()
 }
 
-/// Returns the objects as the live release's files and variables state them. The record of an automatic rollback has
-/// snapshots instead, so this begins with the oldest release that has the same files and variables.
-pub fn converted_members(view: &View, namespace: &str, project: &str) -> Vec<Member> {
-    let history = crate::history(view, namespace, project);
-    let Some(live) = history.live() else { return Vec::new() };
-    let oldest_first = history.all().iter().rev();
-    let same = oldest_first.filter(|it| it.origin() == live.origin() && it.spec.variables_of == live.spec.variables_of);
-    same.flat_map(|release| members_of(view, release)).collect()
+/// Returns the releases that have the live release's files and variables. The record of an automatic rollback has
+/// snapshots instead of converted manifests, so the oldest comes first.
+pub fn converted_releases(history: &CachedHistory) -> impl DoubleEndedIterator<Item = &Release> {
+    let inputs = |release: &Release| (release.origin(), release.spec.variables_of);
+    let live = history.live().map(inputs);
+    history.all().iter().rev().filter(move |release| Some(inputs(release)) == live)
 }
 
-fn converted_manifest(view: &View, project: &str, key: &Key) -> Option<Value> {
-    let mut members = converted_members(view, key.namespace(), project).into_iter();
-    members.find(|(object, _)| object.key(key.namespace()) == *key).map(|(_, manifest)| manifest)
+fn converted_manifest<'a>(view: &View, history: &'a CachedHistory, key: &Key) -> Option<&'a Value> {
+    converted_releases(history).find_map(|release| history.manifest(view, release, key))
 }
 
 /// Returns the routes of each release after the target of a manual rollback, the newest first. The record of another
 /// rollback does not have the rules that it kept.
-fn later_routes(view: &View, namespace: &str, spec: &ReleaseSpec) -> Vec<RouteWrites> {
+fn later_routes(view: &View, namespace: &str, history: &CachedHistory, spec: &ReleaseSpec) -> Vec<RouteWrites> {
     let Some(target) = spec.restores.filter(|_| spec.cause == ReleaseCause::Rollback) else { return Vec::new() };
-    let history = crate::history(view, namespace, &spec.project);
 
     let later = history.all().iter().filter(|it| it.spec.number > target && it.spec.restores.is_none());
     let routes = later.map(|release| {
-        let members = members_of(view, release).into_iter();
+        // These are not cached, so that only one release is in memory at a time.
+        let manifests = crate::content(view, release).map(|content| content.manifests).unwrap_or_default();
+        let members = release.spec.objects.iter().zip(manifests);
         let writes = members.map(|(object, manifest)| (object.key(namespace), Some(manifest)));
         writes.filter(|(key, _)| is_route(key)).collect_map()
     });

@@ -20,7 +20,8 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{
-    kept_access::{applied_manifest, converted_members, with_ownership},
+    CachedHistory,
+    kept_access::{applied_manifest, converted_releases, with_ownership},
     snapshot,
 };
 
@@ -29,6 +30,7 @@ use crate::{
 pub fn keep(
     view: &View,
     namespace: &str,
+    history: &CachedHistory,
     spec: &ReleaseSpec,
     requests: &mut Vec<Request>,
     apply: impl Fn(Key, Value) -> Request,
@@ -39,7 +41,7 @@ pub fn keep(
         return None;
     }
 
-    let reopened = reopened_ports(view, namespace, spec, requests);
+    let reopened = reopened_ports(view, namespace, history, spec, requests);
     let mut by_service: BTreeMap<Key, Vec<&PublishedPort>> = BTreeMap::new();
     for port in reopened.iter().filter(|port| !port.declared_by.is_empty()) {
         by_service.entry(Key::new(SERVICES, namespace, port.declared_by.as_str())).or_default().push(port);
@@ -77,7 +79,13 @@ pub fn forget_scopes(recorded: &Value, converted: &mut Value) {
     }
 }
 
-fn reopened_ports(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &[Request]) -> Vec<PublishedPort> {
+fn reopened_ports(
+    view: &View,
+    namespace: &str,
+    history: &CachedHistory,
+    spec: &ReleaseSpec,
+    requests: &[Request],
+) -> Vec<PublishedPort> {
     let before = NamespacePorts::of(view, namespace);
     let mut after = before.clone();
     for request in requests {
@@ -100,7 +108,7 @@ fn reopened_ports(view: &View, namespace: &str, spec: &ReleaseSpec, requests: &[
     // A variable can publish a port that the files did not publish with its previous value.
     if spec.cause == ReleaseCause::Variables && !reopened.is_empty() {
         let mut released = NamespacePorts::default();
-        for (object, manifest) in converted_members(view, namespace, &spec.project).iter().rev() {
+        for (object, manifest) in converted_releases(history).flat_map(|it| history.members(view, it)).rev() {
             released.write(&object.key(namespace), Some(manifest));
         }
         let released = released.of_compose();

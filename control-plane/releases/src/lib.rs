@@ -9,6 +9,7 @@
 //! moment. The cluster itself writes only the record, which nobody else may write, and the tags of pushed images.
 
 mod adoption;
+mod cached_history;
 mod changes;
 mod config_data;
 mod draft;
@@ -43,6 +44,7 @@ pub mod writes;
 
 use std::collections::BTreeMap;
 
+pub use cached_history::CachedHistory;
 use copepod_api::{
     Key, Resource, Status, StatusResult,
     json::text_at,
@@ -103,11 +105,4 @@ pub fn content(view: &View, release: &Release) -> StatusResult<ReleaseContent> {
     };
     let parts = release.spec.content.iter().map(part).collect::<StatusResult<_>>()?;
     ReleaseContent::from_secrets(parts).map_err(|why| lost(&why))
-}
-
-/// Returns the objects of a release with their manifests. It has none if its content is lost, which must not keep the
-/// next release out.
-fn members_of(view: &View, release: &Release) -> Vec<steps::Member> {
-    let manifests = content(view, release).map(|content| content.manifests).unwrap_or_default();
-    release.spec.objects.iter().cloned().zip(manifests).collect()
 }

@@ -57,7 +57,7 @@ pub fn applied_keys(release: &Release) -> BTreeSet<Key> {
     applied.map(|object| object.key(&release.metadata.namespace)).collect()
 }
 
-pub fn manifests_by_key(view: &View, release: &Release) -> BTreeMap<Key, Value> {
+fn manifests_by_key(view: &View, release: &Release) -> BTreeMap<Key, Value> {
     let manifests = crate::content(view, release).map(|content| content.manifests).unwrap_or_default();
     release.spec.objects.iter().map(|object| object.key(&release.metadata.namespace)).zip(manifests).collect_map()
 }

@@ -9,7 +9,7 @@ use copepod_api::{Key, json::list, releases::ReleaseCause};
 use copepod_store::View;
 use serde_json::{Map, Value};
 
-use crate::{ReleaseDraft, is_restorable, members_of, snapshot};
+use crate::{ReleaseDraft, is_restorable, snapshot};
 
 /// The fields that identify an item of a list. The first one that an item has counts.
 const ITEM_KEYS: [&str; 6] = ["mountPath", "containerPort", "port", "ip", "topologyKey", "name"];
@@ -29,14 +29,14 @@ impl ReleaseDraft {
         }
 
         let targets = self.targets();
-        for (member, released) in members_of(view, live) {
+        for (member, released) in self.history.members(view, live) {
             let key = member.key(&self.namespace);
             let Some((next, object)) = targets.get(&key).zip(view.object(&key)) else { continue };
             if !changed.contains(&key) || !is_restorable(&key.resource) {
                 continue;
             }
 
-            let paths = removed_paths(&released, next, &object.to_value()).join(", ");
+            let paths = removed_paths(released, next, &object.to_value()).join(", ");
             if !paths.is_empty() {
                 warnings.insert(key, format!("{}: the manifest overwrites edits that removed {paths}", member.label()));
             }

@@ -25,6 +25,7 @@ use serde_json::Value;
 
 use self::{changed_keys::ChangedKeys, reverted::RevertedReleases};
 use crate::{
+    CachedHistory,
     config_data::{entries, has_same_entries},
     snapshot,
 };
@@ -87,6 +88,7 @@ impl FollowedConfig<'_> {
 pub fn find(
     view: &View,
     namespace: &str,
+    history: &CachedHistory,
     spec: &ReleaseSpec,
     content: &ReleaseContent,
     requests: &[Request],
@@ -95,7 +97,7 @@ pub fn find(
     let confirmed = content.changes.as_ref().filter(|_| spec.restores.is_none());
     let confirmed: Option<BTreeSet<Key>> = confirmed.map(|all| all.iter().map(|(target, _)| target.key()).collect());
 
-    let edited = edited_configuration(view, namespace, spec, requests);
+    let edited = edited_configuration(view, namespace, history, spec, requests);
 
     let mut changes = BTreeMap::new();
     let mut written = BTreeMap::new();
@@ -103,7 +105,9 @@ pub fn find(
         let key = request.target.key();
         let may_change = edited.contains_key(&key) || confirmed.as_ref().is_none_or(|it| it.contains(&key));
         if [CONFIG_MAPS, SECRETS].contains(&key.resource) && may_change {
-            changes.extend(ChangedKeys::of(view, request, edited.get(&key)).map(|changed| (key.clone(), changed)));
+            changes.extend(
+                ChangedKeys::of(view, request, edited.get(&key).copied()).map(|changed| (key.clone(), changed)),
+            );
         }
         if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
             written.insert(key, manifest);
@@ -245,12 +249,13 @@ fn may_patch(view: &View, user: &User, key: &Key) -> bool {
 
 /// Returns the live release's manifests of the ConfigMaps and Secrets whose data has changed since, both in the cluster
 /// and in the requests. Pods may still have the released values, so a file that adopts an edit must restart them.
-fn edited_configuration(
+fn edited_configuration<'a>(
     view: &View,
     namespace: &str,
+    history: &'a CachedHistory,
     spec: &ReleaseSpec,
     requests: &[Request],
-) -> BTreeMap<Key, Value> {
+) -> BTreeMap<Key, &'a Value> {
     let mut stated = BTreeMap::new();
     for request in requests.iter().filter(|it| [CONFIG_MAPS, SECRETS].contains(&it.target.resource)) {
         if let RequestAction::Patch { patch: Patch::Apply(manifest) } = &request.action {
@@ -261,14 +266,12 @@ fn edited_configuration(
         return BTreeMap::new();
     }
 
-    let history = crate::history(view, namespace, &spec.project);
     let Some(live) = history.live() else { return BTreeMap::new() };
 
-    let manifests = crate::content(view, live).map(|content| content.manifests).unwrap_or_default();
     let mut edited = BTreeMap::new();
-    for (member, released) in live.spec.objects.iter().zip(manifests) {
+    for (member, released) in history.members(view, live) {
         let key = member.key(namespace);
-        let differs = |other: &Value| !has_same_entries(&key.resource, other, &released);
+        let differs = |other: &Value| !has_same_entries(&key.resource, other, released);
         if stated.get(&key).copied().is_some_and(differs) && view.object(&key).is_some_and(|it| differs(&it.to_value()))
         {
             edited.insert(key, released);

@@ -13,7 +13,7 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    ReleaseDraft, ReleaseStart,
+    CachedHistory, ReleaseDraft, ReleaseStart,
     draft::member,
     is_restorable,
     ownership::ProjectMarks,
@@ -34,7 +34,14 @@ pub fn revert_steps(view: &View, failed: &Release, live: &Release) -> StatusResu
     restored.retain(|key, _| applied.contains(key) && view.object(key).is_some());
 
     let spec = ReleaseSpec { cause: ReleaseCause::AutomaticRollback, ..failed.spec.clone() };
-    let writer = ReleaseWriter { view, namespace: &failed.metadata.namespace, spec: &spec, content: &content };
+    let history = CachedHistory::new(crate::history(view, &failed.metadata.namespace, &spec.project));
+    let writer = ReleaseWriter {
+        view,
+        namespace: &failed.metadata.namespace,
+        history: &history,
+        spec: &spec,
+        content: &content,
+    };
     let mut writes = restored.values().map(|(object, manifest)| writer.apply(object, manifest)).collect();
     let warnings = writer.keep_protection(&mut writes);
     Ok(ReleaseStart { writes: writer.with_restarts(writes), warnings, ..ReleaseStart::default() })
@@ -113,7 +120,8 @@ pub fn revert_rollout(
 
     record.user = content.user;
     let cause = ReleaseCause::AutomaticRollback;
-    let mut draft = ReleaseDraft::restoring(view, history.clone(), previous, cause, record, members, &created)?;
+    let mut draft =
+        ReleaseDraft::restoring(view, CachedHistory::new(history.clone()), previous, cause, record, members, &created)?;
     draft.spec.partial = failed.spec.partial;
 
     let writer = draft.writer(view);

@@ -22,9 +22,9 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    ReleaseDraft,
+    CachedHistory, ReleaseDraft,
     draft::carry_over,
-    holds_data, images, is_restorable, kept_ports, label, members_of,
+    holds_data, images, is_restorable, kept_ports, label,
     ownership::{ProjectMarks, other_user_among},
     pins::{self, UnlistedDigest},
     steps::{self, Member},
@@ -34,7 +34,7 @@ use crate::{
 impl ReleaseDraft {
     /// Drafts the rollback that a user has requested.
     pub fn of_rollback(view: &View, history: &ReleaseHistory, number: u64, user: &User) -> StatusResult<ReleaseDraft> {
-        ReleaseDraft::rolling_back(view, history, number, user, &[], None)
+        ReleaseDraft::rolling_back(view, &CachedHistory::new(history.clone()), number, user, &[], None)
     }
 
     /// Drafts a rollback that keeps the current variables. `requests` apply the source of release `number` with them.
@@ -69,7 +69,7 @@ impl ReleaseDraft {
 
     fn rolling_back(
         view: &View,
-        history: &ReleaseHistory,
+        history: &CachedHistory,
         number: u64,
         user: &User,
         gone: &[UnlistedDigest],
@@ -86,8 +86,8 @@ impl ReleaseDraft {
         let namespace = &target.metadata.namespace;
         let mut content = crate::content(view, target)?;
         content.user = user.clone();
-        let live = history.live().map(|live| members_of(view, live)).unwrap_or_default();
-        let manifests = live.iter().map(|(_, manifest)| manifest).chain(&content.manifests);
+        let live = history.live().map(|live| history.members(view, live)).unwrap_or_default();
+        let manifests = live.iter().map(|(_, manifest)| *manifest).chain(&content.manifests);
         let marks = ProjectMarks::new(&target.spec.project, manifests);
 
         let applied = left_releases(history).flat_map(|it| it.spec.objects.iter().filter(|own| !it.holds_back(own)));
@@ -144,7 +144,7 @@ impl ReleaseDraft {
     /// options and the source.
     pub(crate) fn restoring(
         view: &View,
-        history: ReleaseHistory,
+        history: CachedHistory,
         target: &Release,
         cause: ReleaseCause,
         content: ReleaseContent,

@@ -11,12 +11,18 @@ use copepod_api::{
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::snapshot;
+use crate::{CachedHistory, snapshot};
 
 const REPLICAS: &str = "spec.replicas";
 
 /// Returns the number of replicas to write instead of the manifest's, if any.
-pub fn kept_replicas(view: &View, project: &str, cause: ReleaseCause, key: &Key, manifest: &Value) -> Option<i64> {
+pub fn kept_replicas(
+    view: &View,
+    history: &CachedHistory,
+    cause: ReleaseCause,
+    key: &Key,
+    manifest: &Value,
+) -> Option<i64> {
     if cause == ReleaseCause::Apply || &*key.resource.group != "apps" {
         return None;
     }
@@ -30,16 +36,13 @@ pub fn kept_replicas(view: &View, project: &str, cause: ReleaseCause, key: &Key,
     if stated == Some(current) || stated.is_none() && !was_applied {
         return None;
     }
-    if cause == ReleaseCause::Variables && stated != released_replicas(view, project, key) {
+    if cause == ReleaseCause::Variables && stated != released_replicas(view, history, key) {
         return None;
     }
     Some(current)
 }
 
 /// Returns the number in the live release's manifest.
-fn released_replicas(view: &View, project: &str, key: &Key) -> Option<i64> {
-    let history = crate::history(view, key.namespace(), project);
-    let live = history.live()?;
-    let index = live.spec.objects.iter().position(|object| object.key(key.namespace()) == *key)?;
-    find_number(crate::content(view, live).ok()?.manifests.get(index)?, REPLICAS)
+fn released_replicas(view: &View, history: &CachedHistory, key: &Key) -> Option<i64> {
+    find_number(history.manifest(view, history.live()?, key)?, REPLICAS)
 }

@@ -14,8 +14,8 @@ use copepod_store::View;
 use serde_json::Value;
 
 use crate::{
-    ConfigRestart, ReleaseDraft, adoption, changes, drift, images, move_tags, observed, pushed_tags::mark_tags,
-    records, writes,
+    CachedHistory, ConfigRestart, ReleaseDraft, adoption, changes, drift, images, move_tags, observed,
+    pushed_tags::mark_tags, records, writes,
 };
 
 /// For so long a release keeps the next one out although none of its migrations runs. After that it may be stuck, and
@@ -76,7 +76,8 @@ impl ReleaseDraft {
         }
         self.content.changes = Some(changes::record(view, &self, changed));
 
-        let restarts = self.writer(view).restarts(&self.all_steps(view));
+        let writer = self.writer(view);
+        let restarts = writer.restarts(&writer.steps_without_restarts(0..=u32::MAX));
         for object in &mut self.spec.objects {
             object.reconfigured = restarts.contains_key(&object.key(&self.namespace));
         }
@@ -151,7 +152,8 @@ impl ReleaseDraft {
             deferred: self.deferred(release.status.step),
         };
         if let Some(migrating) = self.history.migrating() {
-            let joins = !self.is_rollback() && self.repeats(view, migrating) && may_finish(view, migrating, now);
+            let joins =
+                !self.is_rollback() && self.repeats(view, migrating) && may_finish(view, &self.history, migrating, now);
             return joins.then(|| start(migrating, Vec::new()));
         }
         let live = self.history.live()?;
@@ -204,7 +206,7 @@ impl ReleaseDraft {
     }
 
     fn repeats(&self, view: &View, release: &Release) -> bool {
-        let Ok(content) = crate::content(view, release) else { return false };
+        let Some(content) = self.history.content(view, release) else { return false };
         let comparable = |manifests: &[Value]| manifests.iter().map(without_apply_set).collect::<BTreeSet<_>>();
         !is_new_source(&content.source, &self.content.source)
             && comparable(&content.manifests) == comparable(&self.content.manifests)
@@ -248,10 +250,10 @@ impl ReleaseDraft {
 }
 
 /// Returns whether the user of a migrating release may still apply its remaining steps. Otherwise the release will fail.
-fn may_finish(view: &View, migrating: &Release, now: Timestamp) -> bool {
-    let Ok(content) = crate::content(view, migrating) else { return false };
+fn may_finish(view: &View, history: &CachedHistory, migrating: &Release, now: Timestamp) -> bool {
+    let Some(content) = history.content(view, migrating) else { return false };
     let Release { spec, metadata, status } = migrating;
-    let writer = writes::ReleaseWriter { view, namespace: &metadata.namespace, spec, content: &content };
+    let writer = writes::ReleaseWriter { view, namespace: &metadata.namespace, history, spec, content };
 
     let next_step = status.step.map_or(0, |step| step.saturating_add(1)).min(spec.last_step());
     writes::authorize(view, &mut writer.steps(next_step..=spec.last_step()), now).is_ok()

@@ -17,7 +17,7 @@ use copepod_store::View;
 use serde_json::{Value, json};
 
 use crate::{
-    host_name, kept_access, kept_ports,
+    CachedHistory, host_name, kept_access, kept_ports,
     restarts::{self, ConfigRestart, RestartMethod},
     scale,
 };
@@ -25,6 +25,8 @@ use crate::{
 pub struct ReleaseWriter<'a> {
     pub view: &'a View,
     pub namespace: &'a str,
+    /// The releases of the project, as of `view`.
+    pub history: &'a CachedHistory,
     pub spec: &'a ReleaseSpec,
     /// Its user and its options go into each request.
     pub content: &'a ReleaseContent,
@@ -33,6 +35,10 @@ pub struct ReleaseWriter<'a> {
 impl ReleaseWriter<'_> {
     /// Applies these steps. A Job of a service that has failed runs again.
     pub fn steps(&self, steps: RangeInclusive<u32>) -> Vec<Request> {
+        self.with_restarts(self.steps_without_restarts(steps))
+    }
+
+    pub(crate) fn steps_without_restarts(&self, steps: RangeInclusive<u32>) -> Vec<Request> {
         let mut requests = Vec::new();
         let members = self.spec.objects.iter().zip(&self.content.manifests);
         for (object, manifest) in members.filter(|(it, _)| it.step.is_some_and(|step| steps.contains(&step))) {
@@ -45,15 +51,15 @@ impl ReleaseWriter<'_> {
             requests.extend(self.deletions());
         }
         self.keep_protection(&mut requests);
-        self.with_restarts(requests)
+        requests
     }
 
     /// Changes requests so that they open no site and reopen no port. Returns the lines that report what is kept.
     pub(crate) fn keep_protection(&self, requests: &mut Vec<Request>) -> Vec<String> {
         let apply =
             |key, manifest| self.request(target(key, "v1"), RequestAction::Patch { patch: Patch::Apply(manifest) });
-        let rules = kept_access::keep(self.view, self.namespace, self.spec, requests);
-        let ports = kept_ports::keep(self.view, self.namespace, self.spec, requests, apply);
+        let rules = kept_access::keep(self.view, self.namespace, self.history, self.spec, requests);
+        let ports = kept_ports::keep(self.view, self.namespace, self.history, self.spec, requests, apply);
         rules.into_iter().chain(ports).collect()
     }
 
@@ -73,7 +79,7 @@ impl ReleaseWriter<'_> {
     }
 
     pub(crate) fn restarts(&self, requests: &[Request]) -> BTreeMap<Key, ConfigRestart> {
-        restarts::find(self.view, self.namespace, self.spec, self.content, requests)
+        restarts::find(self.view, self.namespace, self.history, self.spec, self.content, requests)
     }
 
     /// A migration that exists is only marked: its name stands for its template, which cannot change.
@@ -87,9 +93,9 @@ impl ReleaseWriter<'_> {
 
     fn server_side_apply(&self, object: &ReleasedObject, manifest: &Value) -> Request {
         let key = object.key(self.namespace);
-        let kept = kept_access::kept_with_variables(self.view, self.spec, &key, manifest);
+        let kept = kept_access::kept_with_variables(self.view, self.history, self.spec, &key, manifest);
         let mut manifest = kept.unwrap_or_else(|| manifest.clone());
-        if let Some(replicas) = scale::kept_replicas(self.view, &self.spec.project, self.spec.cause, &key, &manifest) {
+        if let Some(replicas) = scale::kept_replicas(self.view, self.history, self.spec.cause, &key, &manifest) {
             set_field(&mut manifest, ["spec", "replicas"], json!(replicas));
         }
         if let Some(name) = host_name::kept_host_name(self.view, self.spec.cause, &key, &manifest) {

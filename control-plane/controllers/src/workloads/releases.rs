@@ -20,7 +20,7 @@ use copepod_api::{
     rollouts::WATCH_SECONDS,
 };
 use copepod_releases::{
-    STOPPED_MIGRATION, drift,
+    CachedHistory, STOPPED_MIGRATION, drift,
     judged::is_untested,
     pins, records,
     writes::{self, ReleaseWriter},
@@ -197,7 +197,9 @@ impl Project<'_> {
         let later =
             spec.objects.iter().filter_map(|object| object.step).filter(|step| Some(*step) > release.status.step);
         let step = later.min().unwrap_or(spec.last_step());
-        let writer = ReleaseWriter { view, namespace: &release.metadata.namespace, spec, content: &content };
+        let history = CachedHistory::new(self.history.clone());
+        let writer =
+            ReleaseWriter { view, namespace: &release.metadata.namespace, history: &history, spec, content: &content };
         let mut requests = writer.steps(step..=step);
         writes::authorize(view, &mut requests, self.now)?;
         let mut status = ReleaseStatus { since: Some(self.now), ..ReleaseStatus::default() };
