@@ -47,6 +47,7 @@ pub fn started_on(fork: &Fork<'_>) -> Vec<Key> {
 
 /// Runs the fork until the drains of these nodes have ended. Returns whether they did before `goes_on` stopped it.
 pub fn play(fork: &mut Fork<'_>, nodes: &[Key], goes_on: &dyn Fn() -> bool) -> bool {
+    fork.ignore_releases();
     remove_webhooks(fork);
     finish_changing_pods(fork, goes_on);
     finish_volume_moves(fork);

@@ -16,7 +16,10 @@ use copepod_api::{
     time::{self, SignedDuration},
 };
 use copepod_controllers::{
-    ALL, Controller, nodes::drain::DrainingNodes, work_queue::is_lasting, workloads::rollout_hold,
+    ALL, Controller,
+    nodes::{drain::DrainingNodes, pulled_images},
+    work_queue::is_lasting,
+    workloads::{releases, rollout_hold},
 };
 use copepod_registry::{TxnEnv, transact};
 use copepod_scheduler::Scheduler;
@@ -33,6 +36,9 @@ const DRAIN_ROUNDS_MAX: usize = 100_000;
 
 /// How far ahead timers are followed. A controller that waits for longer does not act because of this change.
 const HORIZON: SignedDuration = SignedDuration::from_mins(10);
+
+/// The controllers that read all workloads of a project whenever one of its pods changes.
+const RELEASE_CONTROLLERS: [&str; 2] = [releases::CONTROLLER.name, pulled_images::CONTROLLER.name];
 
 /// How long a fork follows the timers of controllers.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,6 +67,8 @@ pub struct Fork<'a> {
     began: Timestamp,
     dice: &'a mut dyn FnMut() -> u64,
     controllers: &'static [Controller],
+    /// The names of those that are not woken.
+    ignored: &'static [&'static str],
     is_lean: bool,
     /// Events that no controller has seen yet.
     events: Vec<WatchEvent>,
@@ -80,6 +88,7 @@ impl<'a> Fork<'a> {
             began: now,
             dice,
             controllers: ALL,
+            ignored: &[],
             is_lean: false,
             scheduler: Scheduler::new(),
             events: Vec::new(),
@@ -92,6 +101,11 @@ impl<'a> Fork<'a> {
     /// pods, and does not follow the timers with which gated pods poll.
     pub fn lean(self, controllers: &'static [Controller]) -> Fork<'a> {
         Fork { controllers, is_lean: true, ..self }
+    }
+
+    /// Leaves releases and the records of their images as they are, for a simulation that only moves pods.
+    pub fn ignore_releases(&mut self) {
+        self.ignored = &RELEASE_CONTROLLERS;
     }
 
     /// Lets the scheduler decide on the pods that are already waiting, without recording that or waking a controller.
@@ -177,8 +191,10 @@ impl<'a> Fork<'a> {
     /// Gives the scheduler, the controllers and the nodes one turn each.
     fn run_round(&mut self, mut due: BTreeSet<Work>, goes_on: &dyn Fn() -> bool) {
         let events = std::mem::take(&mut self.events);
-        for event in &events {
-            for (place, controller) in self.controllers.iter().enumerate() {
+        for (place, controller) in
+            self.controllers.iter().enumerate().filter(|(_, it)| !self.ignored.contains(&it.name))
+        {
+            for event in &events {
                 due.extend((controller.wakes)(&self.view, event).into_iter().map(|key| (place, key)));
             }
         }
