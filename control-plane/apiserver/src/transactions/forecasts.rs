@@ -4,16 +4,20 @@
 //! With `?earlyHeaders=true`, the headers are sent as soon as the request is authorized and its view is fixed. The
 //! client can then make the change while the simulation runs. If the simulation fails, the body is a `Status`.
 
-use std::convert::Infallible;
+use std::{collections::BTreeSet, convert::Infallible};
 
 use axum::{body::Body, extract::Request, response::Response};
-use copepod_api::{Key, Status, StatusResult, User};
+use copepod_api::{
+    Key, Status, StatusResult, User,
+    forecasts::ForecastReply,
+    resource::{CONFIG_MAPS, SECRETS},
+};
 use copepod_base::task;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClientTxn, ClientTxnRequests, blocking,
+    ClientTxn, ClientTxnRequests, UntouchedData, blocking,
     loss_warnings::LossWarnings,
     request::{access_to, authorize_all, may_read},
 };
@@ -51,14 +55,14 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> Status
         let txn: ClientTxn = super::parse_at_most(&bytes, MANIFESTS_BYTES_MAX)?;
         txn.note_named_objects(&notes, &view);
         notes.set_incomplete(false);
-        let authorized = txn.authorized_requests(&user, &view, &authorizer)?;
-        let loss_warnings = LossWarnings::prepare(diagnostics.as_ref(), &authorizer, &user, &authorized);
-        let ClientTxnRequests { mut requests, release, .. } = authorized;
-        if let Some(draft) = release {
+        let mut authorized = txn.authorized_requests(&user, &view, &authorizer)?;
+        if let Some(draft) = authorized.release.take() {
             // Unlike the dry run, these leave out the Jobs that do not run, and replace those that run again.
-            requests = draft.all_steps(&view);
-            authorize_all(&mut requests, &authorizer)?;
+            authorized.requests = draft.all_steps(&view);
+            authorize_all(&mut authorized.requests, &authorizer)?;
         }
+        let loss_warnings = LossWarnings::prepare(diagnostics.as_ref(), &authorizer, &user, &authorized);
+        let ClientTxnRequests { mut requests, .. } = authorized;
         notes.objects(&view, requests.iter().map(|request| request.target.key()));
         // A dry run would leave the fork as it is.
         requests.iter_mut().for_each(|request| request.options.dry_run = false);
@@ -80,7 +84,8 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> Status
         // This future is dropped when its client leaves.
         let _is_waiting = is_waiting;
         let mut answer = simulation.await.map_err(Status::internal)??;
-        if let Some(warnings) = loss_warnings {
+        if let Some(mut warnings) = loss_warnings {
+            untouched_data(&warnings.requests, &answer).remove_from(&mut warnings.requests);
             answer.loss_warnings = warnings.collect().await;
         }
         Ok::<Value, Status>(json!(answer))
@@ -93,4 +98,15 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: User) -> Status
         Ok::<_, Infallible>(outcome.await.unwrap_or_else(|status| status.to_value()).to_string())
     });
     Ok(response::typed(200, "application/json", Body::from_stream(body)))
+}
+
+/// Returns the ConfigMaps and Secrets that the requests leave as they are, according to their forecast.
+fn untouched_data(requests: &[copepod_api::Request], forecast: &ForecastReply) -> UntouchedData {
+    if forecast.hidden > 0 {
+        return UntouchedData::default();
+    }
+
+    let changed: BTreeSet<Key> = forecast.changes.iter().map(|entry| entry.place.clone().key()).collect();
+    let keys = requests.iter().map(|request| request.target.key());
+    UntouchedData(keys.filter(|key| [CONFIG_MAPS, SECRETS].contains(&key.resource) && !changed.contains(key)).collect())
 }
