@@ -18,8 +18,8 @@ use crate::{
     tree::{ComposeFile, YamlNode, YamlValue},
 };
 
-/// Values of a file, with aliases written out: a hundred for each of a thousand services.
-const VALUES_MAX: usize = 100_000;
+/// Values of a file, with aliases written out: a thousand variables for each of a hundred services, and as much again.
+const VALUES_MAX: usize = 200_000;
 
 /// How many files and services may include or extend each other in a row. More is a circle.
 const CHAIN_MAX: usize = 16;
@@ -45,7 +45,12 @@ pub fn is_compose(text: &str) -> bool {
     if text.lines().any(|line| line.starts_with("kind:") || line.starts_with("apiVersion:")) {
         return false;
     }
-    yaml::parse(text, &Rc::default()).unwrap_or_default().first().is_some_and(|root| {
+
+    // The loader then reports why the text cannot be parsed.
+    let Ok(documents) = yaml::parse(text, &Rc::default()) else {
+        return text.lines().any(|line| line.starts_with("services:"));
+    };
+    documents.first().is_some_and(|root| {
         root.peek("kind").is_none() && SECTIONS.iter().chain(&["include"]).any(|key| root.peek(key).is_some())
     })
 }

@@ -402,6 +402,18 @@ fn a_space_that_separates_no_arguments_is_named() {
 }
 
 #[test]
+fn a_file_with_too_many_aliased_values_is_still_a_compose_file() {
+    let aliases = |n_aliases: usize| {
+        let uses: String = (0..n_aliases).map(|n| format!("x-{n}: *a\n")).collect();
+        format!("x-a: &a [{}]\n{uses}", ["v"; 1000].join(","))
+    };
+    let is_refused = |n_aliases| web("tty: true", &aliases(n_aliases))["errors"].to_string().contains("200000 values");
+
+    assert!(!is_refused(110) && is_refused(210));
+    assert!(is_compose(&format!("services: {{}}\n{}", aliases(210))));
+}
+
+#[test]
 fn expansion_is_limited_in_bytes() {
     let large = "x".repeat(100_000);
     let repeated = |line: &str| (0..1000).map(|n| line.replace('#', &n.to_string())).collect::<String>();
