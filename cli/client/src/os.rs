@@ -32,8 +32,8 @@ pub use self::sudo::{as_caller, sudo_user};
 pub use self::system::{
     RawMode, allow_many_connections, canonical, change_time, create_directory, editor_command, file_mode, file_owner,
     home_directory, host_name, is_foreign_to_root, prepare_process, print_on_interrupt, read_at, read_input,
-    redirected_input, replace_process, restore_access, stop_on_signal, stream_output, system_zone, user_id,
-    window_changes,
+    redirected_input, replace_process, restore_access, set_file_mode, stop_on_signal, stream_output, system_zone,
+    user_id, window_changes,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -34,6 +34,10 @@ use tower::BoxError;
 /// With its headers, it fits into one HTTP/2 frame between a server and a node.
 pub const STREAM_MESSAGE_BYTES: usize = 120 << 10;
 
+/// How much TLS should encrypt before it writes to the socket: a message of a remote command, or an HTTP/2 frame between
+/// a server and a node. With the 64 KiB of rustls, each would take two writes and an additional small packet.
+pub const TLS_UNSENT_BYTES: usize = 132 << 10;
+
 /// How much a WebSocket over TLS should read at once. It zeroes this much before each read, which yields one record.
 pub const WEBSOCKET_READ_BYTES: usize = 16 << 10;
 

@@ -6,7 +6,10 @@
 //! <https://lunnova.dev/articles/ryzen-slow-short-rep-mov/> describes the slowness in general). So pieces begin a
 //! little after the beginning of their page.
 
+use std::io;
+
 use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The length of a cache line, so that all other copies stay as fast.
 const LEAD: usize = 64;
@@ -36,6 +39,14 @@ pub fn write_piece(capacity: usize, append: impl FnOnce(&mut Vec<u8>)) -> Bytes 
     Bytes::from(buffer).slice(LEAD..)
 }
 
+/// Reads once, into a piece that is placed like those of `offset_from_page_start`. It is empty at the end of the input.
+pub async fn read_piece(from: &mut (impl AsyncRead + Unpin), n_bytes_max: usize) -> io::Result<Bytes> {
+    let mut buffer = Vec::with_capacity(LEAD + n_bytes_max);
+    buffer.extend_from_slice(&[0; LEAD]);
+    from.take(n_bytes_max as u64).read_buf(&mut buffer).await?;
+    Ok(Bytes::from(buffer).slice(LEAD..))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -47,6 +58,14 @@ mod tests {
             assert_eq!(write_piece(0, |out| out.extend_from_slice(&piece)), piece);
             assert_eq!(concat(&[&piece[..length / 3], &piece[length / 3..]]), piece);
             assert_eq!(offset_from_page_start(piece.clone()), piece);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_read_in_limited_pieces() {
+        let mut stream = b"abcde".as_slice();
+        for expected in ["abc", "de", ""] {
+            assert_eq!(read_piece(&mut stream, 3).await.unwrap(), expected);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The client on Linux and macOS.
 
 use std::{
-    fs::{DirBuilder, File, Metadata},
+    fs::{DirBuilder, File, Metadata, Permissions},
     io::{self, IsTerminal, Read, Write},
     os::{
         fd::AsFd,
         unix::{
-            fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, fchown},
+            fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
             process::CommandExt,
         },
     },
@@ -112,6 +112,10 @@ pub fn canonical(path: &Path) -> io::Result<PathBuf> {
 /// `None` on a system whose files have no mode.
 pub fn file_mode(metadata: &Metadata) -> Option<u32> {
     Some(metadata.mode())
+}
+
+pub fn set_file_mode(file: &File, mode: u32) -> io::Result<()> {
+    file.set_permissions(Permissions::from_mode(mode))
 }
 
 /// Returns when the content or the attributes of a file last changed, in seconds and nanoseconds.

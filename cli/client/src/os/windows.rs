@@ -130,6 +130,13 @@ pub fn file_mode(_metadata: &Metadata) -> Option<u32> {
     None
 }
 
+/// Only the owner's permission to write has an equivalent.
+pub fn set_file_mode(file: &File, mode: u32) -> io::Result<()> {
+    let mut permissions = file.metadata()?.permissions();
+    permissions.set_readonly(mode & 0o200 == 0);
+    file.set_permissions(permissions)
+}
+
 pub fn change_time(_metadata: &Metadata) -> Option<(i64, i64)> {
     None
 }

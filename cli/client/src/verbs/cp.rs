@@ -1,8 +1,10 @@
 //! `copepod cp`: copies files to and from a container, with the container's own `tar`.
 
 use std::{
+    fs::{File, FileTimes},
     io::{self, Read, Write},
     path::{Component, Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -17,7 +19,7 @@ use crate::{
         Client,
         streams::{
             ChunkReader,
-            remote_command::RemoteCommand,
+            remote_command::{OutputSink, RemoteCommand},
             tar_upload::{self, ended},
         },
     },
@@ -27,6 +29,9 @@ use crate::{
 
 /// Pieces of an archive that may wait to be unpacked.
 const PIECES_MAX: usize = 16;
+
+/// The size of a write to a file. With the 8 KiB of `Entry::unpack`, writing costs more than receiving.
+const WRITE_BYTES: usize = 256 << 10;
 
 #[derive(Args)]
 pub struct Cp {
@@ -142,6 +147,7 @@ async fn download(client: &Client, path: &str, name: &str, to: PathBuf) -> CliRe
 fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
     let root = if to.is_dir() { to.join(name) } else { to.to_owned() };
     let mut archive = tar::Archive::new(archive);
+    let mut buffer = vec![0; WRITE_BYTES];
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
@@ -160,7 +166,9 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
             if let Some(parent) = target.parent() {
                 std::fs::create_dir_all(parent)?;
             }
-            entry.unpack(&target)?;
+            write_file(&mut entry, &target, &mut buffer).map_err(|error| {
+                io::Error::new(error.kind(), format!("failed to extract {}: {error}", path.display()))
+            })?;
         } else {
             eprintln!("skipped {}: not a regular file or directory", path.display());
         }
@@ -168,17 +176,39 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-struct Pieces(std::sync::mpsc::SyncSender<Bytes>);
-
-impl Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Blocks until the disk keeps up; nothing else is to be done meanwhile.
-        self.0.send(Bytes::copy_from_slice(bytes)).map_err(io::Error::other)?;
-        Ok(bytes.len())
+/// Replaces `target` with a new file, so that nothing is written through a link.
+fn write_file(entry: &mut tar::Entry<'_, impl Read>, target: &Path, buffer: &mut [u8]) -> io::Result<()> {
+    let mut file = match File::create_new(target) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            std::fs::remove_file(target)?;
+            File::create_new(target)?
+        }
+        created => created?,
+    };
+    if let Ok(mode) = entry.header().mode() {
+        os::set_file_mode(&file, mode & 0o777)?;
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    let mut n_left = entry.size();
+    while n_left > 0 {
+        let n_bytes = n_left.min(buffer.len() as u64) as usize;
+        entry.read_exact(&mut buffer[..n_bytes])?;
+        file.write_all(&buffer[..n_bytes])?;
+        n_left -= n_bytes as u64;
+    }
+
+    // Some programs take a time of zero for a missing file.
+    let age = entry.header().mtime().ok().map(|seconds| Duration::from_secs(seconds.max(1)));
+    let Some(modified) = age.and_then(|age| SystemTime::UNIX_EPOCH.checked_add(age)) else { return Ok(()) };
+    file.set_times(FileTimes::new().set_accessed(modified).set_modified(modified))
+}
+
+struct Pieces(std::sync::mpsc::SyncSender<Bytes>);
+
+impl OutputSink for Pieces {
+    fn put(&mut self, data: Bytes) -> io::Result<()> {
+        // Blocks until the disk keeps up; nothing else is to be done meanwhile.
+        self.0.send(data).map_err(io::Error::other)
     }
 }
 
@@ -197,6 +227,33 @@ mod tests {
         for on_drive in [r"C:\data", "c:/data"] {
             assert_eq!(pod_path(on_drive).is_none(), cfg!(windows), "{on_drive}");
         }
+    }
+
+    #[test]
+    fn a_file_is_replaced_with_its_content_time_and_harmless_permissions() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("file");
+        let linked = directory.path().join("linked");
+        std::fs::write(&linked, "old").unwrap();
+        std::fs::hard_link(&linked, &target).unwrap();
+
+        let content: Vec<u8> = (0..2 * WRITE_BYTES + 1).map(|number| (number % 251) as u8).collect();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o4750);
+        header.set_mtime(1_000_000);
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_data(&mut header, "a", content.as_slice()).unwrap();
+        let archive = archive.into_inner().unwrap();
+
+        unpack(archive.as_slice(), "a", &target).unwrap();
+        assert!(std::fs::read(&target).unwrap() == content);
+        assert_eq!(std::fs::read(&linked).unwrap(), b"old");
+        let metadata = target.metadata().unwrap();
+        assert_eq!(metadata.modified().unwrap(), SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000));
+        assert_eq!(os::file_mode(&metadata).map(|mode| mode & 0o7777), cfg!(unix).then_some(0o750));
+
+        assert!(unpack(&archive[..content.len()], "a", &target).is_err(), "the archive ends too early");
     }
 
     #[test]

@@ -58,7 +58,9 @@ pub(super) async fn connect_tls(
     let mut stream = WatchedSocket::new(stream);
     stream.give_up_after(SILENCE_MAX)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-    TlsConnector::from(tls).connect(name, stream).await
+    let mut stream = TlsConnector::from(tls).connect(name, stream).await?;
+    stream.get_mut().1.set_buffer_limit(Some(copepod_transport::TLS_UNSENT_BYTES));
+    Ok(stream)
 }
 
 async fn open(server: &str, from: Option<IpAddr>) -> io::Result<TcpStream> {

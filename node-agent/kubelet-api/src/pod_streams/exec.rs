@@ -17,10 +17,7 @@ use copepod_transport::{STREAM_MESSAGE_BYTES, page_offset};
 use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    sync::watch,
-};
+use tokio::{io::AsyncWriteExt, sync::watch};
 use tonic::Streaming;
 
 use super::{PodStreams, file_transfer};
@@ -151,15 +148,13 @@ async fn carry(process: AttachedProcess, up: &TunnelSender, down: &mut Streaming
 /// Sends one output stream until it ends, or the process has ended and nothing is left in the pipe.
 async fn output(channel: u32, from: Option<BoxedReader>, up: &TunnelSender, mut stopped: watch::Receiver<bool>) {
     let Some(mut from) = from else { return };
-    let mut part = vec![0; STREAM_MESSAGE_BYTES];
     loop {
         let read = tokio::select! {
             biased;
-            read = from.read(&mut part) => read,
+            read = page_offset::read_piece(&mut from, STREAM_MESSAGE_BYTES) => read,
             () = over(&mut stopped) => return,
         };
-        let Ok(n_bytes @ 1..) = read else { return };
-        let data = page_offset::concat(&[&part[..n_bytes]]);
+        let Some(data) = read.ok().filter(|data| !data.is_empty()) else { return };
         if up.send(TunnelData { id: String::new(), channel, data }).await.is_err() {
             return;
         }

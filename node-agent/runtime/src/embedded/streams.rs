@@ -34,6 +34,9 @@ const PIPE_BYTES: i32 = 512 << 10;
 /// How much data passes through a pipe before it is enlarged.
 const GROW_AFTER_BYTES: usize = 1 << 20;
 
+/// A terminal returns little at a time, and each read first zeroes this much.
+const TERMINAL_READ_BYTES: usize = 8 << 10;
+
 impl EmbeddedRuntime {
     pub(super) async fn opened(&self, sandbox: &str, request: &ShimRequest) -> Result<AttachedProcess, RuntimeError> {
         let stream = self.send_request(sandbox, request).await?.into_inner();
@@ -240,7 +243,7 @@ impl AsyncRead for Terminal {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(context))?;
-            let unfilled = out.initialize_unfilled();
+            let unfilled = out.initialize_unfilled_to(out.remaining().min(TERMINAL_READ_BYTES));
             match guard.try_io(|file| file.get_ref().read(unfilled)) {
                 Ok(Ok(n_bytes)) => out.advance(n_bytes),
                 Ok(Err(error)) if error.raw_os_error() == Some(nix::libc::EIO) => {}

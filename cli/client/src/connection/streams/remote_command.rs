@@ -1,9 +1,9 @@
 //! Streams of a remote command over WebSocket (`v5.channel.k8s.io`). A message is a byte for the channel, then the
 //! data.
 
-use std::io::Write;
+use std::io::{self, Write};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use copepod_transport::page_offset;
 use futures::{SinkExt, StreamExt};
 use serde_json::json;
@@ -27,11 +27,35 @@ const CLOSE: u8 = 255;
 /// Maximum number of inputs that wait to be sent.
 pub const QUEUE: usize = 4;
 
-/// Input for a remote command.
-pub enum StreamInput {
-    Stdin(Bytes),
-    StdinEnds,
-    Resize { columns: u16, rows: u16 },
+/// Input for a remote command, as the message that carries it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct StreamInput(Bytes);
+
+impl StreamInput {
+    pub fn stdin(data: &[u8]) -> StreamInput {
+        StreamInput(page_offset::concat(&[&[STDIN], data]))
+    }
+
+    pub fn end_of_stdin() -> StreamInput {
+        StreamInput(Bytes::from_static(&[CLOSE, STDIN]))
+    }
+
+    pub fn resize(columns: u16, rows: u16) -> StreamInput {
+        let size = json!({"Width": columns, "Height": rows}).to_string();
+        StreamInput(page_offset::concat(&[&[RESIZE], size.as_bytes()]))
+    }
+}
+
+/// Where an output of a remote command goes.
+pub trait OutputSink {
+    fn put(&mut self, data: Bytes) -> io::Result<()>;
+}
+
+impl<W: Write> OutputSink for W {
+    fn put(&mut self, data: Bytes) -> io::Result<()> {
+        self.write_all(&data)?;
+        self.flush()
+    }
 }
 
 pub struct RemoteCommand(ApiWebSocket);
@@ -45,20 +69,12 @@ impl RemoteCommand {
     pub async fn forward(
         self,
         mut said: mpsc::Receiver<StreamInput>,
-        mut stdout: impl Write,
-        mut stderr: impl Write,
+        mut stdout: impl OutputSink,
+        mut stderr: impl OutputSink,
     ) -> CliResult<i32> {
         let (mut to_server, mut from_server) = self.0.split();
         let up = async {
-            while let Some(said) = said.recv().await {
-                let message = match said {
-                    StreamInput::Stdin(data) => page_offset::concat(&[&[STDIN], &data]),
-                    StreamInput::StdinEnds => Bytes::from_static(&[CLOSE, STDIN]),
-                    StreamInput::Resize { columns, rows } => {
-                        let size = json!({"Width": columns, "Height": rows}).to_string();
-                        page_offset::concat(&[&[RESIZE], size.as_bytes()])
-                    }
-                };
+            while let Some(StreamInput(message)) = said.recv().await {
                 if to_server.send(Message::binary(message)).await.is_err() {
                     break;
                 }
@@ -68,16 +84,16 @@ impl RemoteCommand {
         };
         let down = async {
             while let Some(message) = from_server.next().await {
-                let bytes = match message {
+                let mut data = match message {
                     Ok(Message::Binary(bytes)) => bytes,
                     Ok(Message::Close(_)) | Err(_) => break,
                     Ok(_) => continue,
                 };
-                let Some((channel, data)) = bytes.split_first() else { continue };
-                let written = match *channel {
-                    STDOUT => stdout.write_all(data).and_then(|()| stdout.flush()),
-                    STDERR => stderr.write_all(data).and_then(|()| stderr.flush()),
-                    ERROR if !data.is_empty() => return outcome(data),
+                let Ok(channel) = data.try_get_u8() else { continue };
+                let written = match channel {
+                    STDOUT => stdout.put(data),
+                    STDERR => stderr.put(data),
+                    ERROR if !data.is_empty() => return outcome(&data),
                     _ => Ok(()),
                 };
                 // It is no failure if a reader such as `head` has seen enough.

@@ -18,11 +18,11 @@ pub fn pass_stdin(said: mpsc::Sender<StreamInput>) {
     std::thread::spawn(move || {
         let mut part = vec![0; STREAM_MESSAGE_BYTES];
         while let Ok(n_bytes @ 1..) = os::read_input(&mut part) {
-            if said.blocking_send(StreamInput::Stdin(part[..n_bytes].to_vec().into())).is_err() {
+            if said.blocking_send(StreamInput::stdin(&part[..n_bytes])).is_err() {
                 return;
             }
         }
-        let _ = said.blocking_send(StreamInput::StdinEnds);
+        let _ = said.blocking_send(StreamInput::end_of_stdin());
     });
 }
 
@@ -34,7 +34,7 @@ pub fn pass_size(said: mpsc::Sender<StreamInput>) {
         loop {
             let size = os::terminal_size();
             if let Some((columns, rows)) = size.filter(|_| size != sent)
-                && said.send(StreamInput::Resize { columns, rows }).await.is_err()
+                && said.send(StreamInput::resize(columns, rows)).await.is_err()
             {
                 return;
             }

@@ -131,7 +131,7 @@ impl<'a> ReceiverPod<'a> {
         let (input, queued) = mpsc::channel(QUEUE);
         let writer = std::thread::spawn(move || {
             let written = write_requests(&requests, BufWriter::with_capacity(PART_BYTES, StdinWriter(input.clone())));
-            let is_connected = input.blocking_send(StreamInput::StdinEnds).is_ok();
+            let is_connected = input.blocking_send(StreamInput::end_of_stdin()).is_ok();
             // If the node has ended the transfer, its reply has the cause.
             if is_connected { written } else { Ok(()) }
         });

@@ -39,12 +39,12 @@ pub fn pass_file(file: File, input: mpsc::Sender<StreamInput>) {
                 eprintln!("error: failed to read standard input: {error}");
                 std::process::exit(1)
             });
-            if length == 0 || input.blocking_send(StreamInput::Stdin(part[..length].to_vec().into())).is_err() {
+            if length == 0 || input.blocking_send(StreamInput::stdin(&part[..length])).is_err() {
                 break;
             }
             offset += length as u64;
         }
-        let _ = input.blocking_send(StreamInput::StdinEnds);
+        let _ = input.blocking_send(StreamInput::end_of_stdin());
     });
 }
 
@@ -66,8 +66,8 @@ mod tests {
 
         let (sender, mut receiver) = mpsc::channel(1);
         pass_file(file.try_clone().unwrap(), sender);
-        assert!(matches!(receiver.blocking_recv(), Some(StreamInput::Stdin(data)) if data == "a\nb\n"));
-        assert!(matches!(receiver.blocking_recv(), Some(StreamInput::StdinEnds)));
+        assert_eq!(receiver.blocking_recv(), Some(StreamInput::stdin(b"a\nb\n")));
+        assert_eq!(receiver.blocking_recv(), Some(StreamInput::end_of_stdin()));
         assert!(is_unread(&file));
 
         file.read_exact(&mut [0; 2]).unwrap();
