@@ -40,6 +40,7 @@ mod upgrades;
 mod volume_backups;
 mod volume_commands;
 mod watch_event_cache;
+mod when_woken;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 

@@ -2,20 +2,23 @@
 
 use std::{
     collections::BTreeMap,
+    future::poll_fn,
     sync::{
         Arc, Mutex, PoisonError, RwLock,
         atomic::{AtomicBool, Ordering},
     },
+    task::{Context, Poll, ready},
 };
 
 use arc_swap::ArcSwap;
 use copepod_api::{Key, Resource, Revision, Timestamp};
 use copepod_base::lock;
 use copepod_store::{CompactedError, Cursor, EventLog, View, WatchEvent, cluster_store::BoxFuture};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::coop};
 
 use crate::{
     LogReserveLeft, RaftHalt, StateCheckpoint,
+    change_signal::{ChangeListener, ChangeSignal},
     key_watches::{KeyWatch, KeyWatches},
 };
 
@@ -33,8 +36,10 @@ pub struct PublishedState {
     history: RwLock<(EventLog, Revision)>,
     /// The newest revision. Notifies at each change.
     changed: watch::Sender<Revision>,
-    /// The same for the resources that have cursors, so that a write wakes only those that it concerns.
-    changed_resources: Mutex<BTreeMap<Resource, watch::Sender<Revision>>>,
+    /// Wakes the cursors of all resources.
+    any_resource_changed: Arc<ChangeSignal>,
+    /// Wakes the cursors of one resource, so that a write wakes only those that it concerns.
+    changed_resources: Mutex<BTreeMap<Resource, Arc<ChangeSignal>>>,
     key_watches: KeyWatches,
     /// This server is the only member and leads, so its view contains every acknowledged write.
     is_sole: AtomicBool,
@@ -61,6 +66,7 @@ impl PublishedState {
             history: RwLock::new((event_log_after(&view), revision)),
             view: ArcSwap::from_pointee(view),
             changed: watch::Sender::new(revision),
+            any_resource_changed: Arc::default(),
             changed_resources: Mutex::default(),
             key_watches: KeyWatches::default(),
             is_sole: AtomicBool::new(false),
@@ -117,9 +123,10 @@ impl PublishedState {
         }
         self.changed.send_replace(revision);
         self.key_watches.wake_behind(revision);
-        let senders = lock(&self.changed_resources);
-        for sender in resources.iter().filter_map(|resource| senders.get(resource)) {
-            sender.send_replace(revision);
+        self.any_resource_changed.notify();
+        let signals = lock(&self.changed_resources);
+        for signal in resources.iter().filter_map(|resource| signals.get(resource)) {
+            signal.notify();
         }
     }
 
@@ -132,8 +139,9 @@ impl PublishedState {
         let ended = std::mem::replace(&mut *self.history.write().unwrap_or_else(PoisonError::into_inner), beginning);
         self.changed.send_replace(revision);
         self.key_watches.wake_behind(revision);
-        for sender in lock(&self.changed_resources).values() {
-            sender.send_replace(revision);
+        self.any_resource_changed.notify();
+        for signal in lock(&self.changed_resources).values() {
+            signal.notify();
         }
         ended.0
     }
@@ -147,7 +155,10 @@ impl PublishedState {
     }
 
     pub fn watch(self: &Arc<Self>, resource: Option<Resource>, from: Revision) -> ReplicaCursor {
-        let changes = resource.as_ref().map_or_else(|| self.changes(), |resource| self.changes_of(resource));
+        let changes = match &resource {
+            Some(resource) => self.changes_of(resource),
+            None => self.any_resource_changed.listen(),
+        };
         ReplicaCursor { published: self.clone(), resource, position: from, has_read: false, is_at_end: false, changes }
     }
 
@@ -155,12 +166,12 @@ impl PublishedState {
         Box::new(KeyCursor { published: self.clone(), watch: self.key_watches.add(filter, from) })
     }
 
-    fn changes_of(&self, resource: &Resource) -> watch::Receiver<Revision> {
-        let mut senders = lock(&self.changed_resources);
-        if !senders.contains_key(resource) {
-            senders.retain(|_, sender| sender.receiver_count() > 0);
+    fn changes_of(&self, resource: &Resource) -> ChangeListener {
+        let mut signals = lock(&self.changed_resources);
+        if !signals.contains_key(resource) {
+            signals.retain(|_, signal| Arc::strong_count(signal) > 1);
         }
-        senders.entry(resource.clone()).or_default().subscribe()
+        signals.entry(resource.clone()).or_default().listen()
     }
 }
 
@@ -179,7 +190,7 @@ pub struct ReplicaCursor {
     has_read: bool,
     /// The last read has left no event, so the log need not be read before the next change.
     is_at_end: bool,
-    changes: watch::Receiver<Revision>,
+    changes: ChangeListener,
 }
 
 impl ReplicaCursor {
@@ -207,24 +218,24 @@ impl ReplicaCursor {
         self.has_read = true;
         Ok(events)
     }
+
+    fn poll_events(&mut self, context: &Context<'_>) -> Poll<Result<Vec<WatchEvent>, CompactedError>> {
+        loop {
+            if self.is_at_end {
+                ready!(self.changes.poll_changed(context));
+            }
+            let events = self.take()?;
+            if !events.is_empty() {
+                return Poll::Ready(Ok(events));
+            }
+        }
+    }
 }
 
 impl Cursor for ReplicaCursor {
     fn next(&mut self) -> BoxFuture<'_, Result<Vec<WatchEvent>, CompactedError>> {
-        Box::pin(async {
-            loop {
-                if !self.is_at_end {
-                    self.changes.mark_unchanged();
-                } else if self.changes.changed().await.is_err() {
-                    // The replica has stopped; nothing will ever come.
-                    std::future::pending::<()>().await;
-                }
-                let events = self.take()?;
-                if !events.is_empty() {
-                    return Ok(events);
-                }
-            }
-        })
+        // Cooperative, so that a task that always finds events lets other tasks run.
+        Box::pin(coop::cooperative(poll_fn(|context| self.poll_events(context))))
     }
 
     fn position(&self) -> Revision {
@@ -282,7 +293,7 @@ impl Drop for KeyCursor {
 mod tests {
     use std::{
         sync::atomic::AtomicUsize,
-        task::{Context, Poll, Wake, Waker},
+        task::{Wake, Waker},
     };
 
     use copepod_api::{

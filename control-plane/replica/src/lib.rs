@@ -4,6 +4,7 @@
 //! frame with one fdatasync, and applies what is committed. Everybody else reads shared, immutable views. The disk, the
 //! network, ticks and random numbers are arguments, so that a thread (`raft_thread`) or a simulator can run it.
 
+mod change_signal;
 mod codec;
 mod committed_entry;
 mod cursor;

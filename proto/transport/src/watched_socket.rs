@@ -21,8 +21,12 @@ use tokio::{
 
 use crate::read_ahead::ReadAhead;
 
-/// How long after a write the kernel is asked. That is time for an acknowledgement, and one question for many writes.
+/// How long after a write the kernel is asked, at least. That is time for an acknowledgement, and one question for many
+/// writes.
 const FIRST_LOOK: Duration = Duration::from_millis(500);
+
+/// Each question wakes the connection's task, so a connection that may be silent for long asks only this often in that time.
+const LOOKS_PER_SILENCE: u32 = 10;
 
 /// The kernel sends these probes, so they cost little even with thousands of connections.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,9 +66,10 @@ impl WatchedSocket {
     }
 
     fn note_write(&mut self, context: &mut Context<'_>) {
-        if self.silence_max.is_some() && self.look.is_none() {
+        if let (Some(silence_max), None) = (self.silence_max, &self.look) {
+            let delay = FIRST_LOOK.max(silence_max / LOOKS_PER_SILENCE);
             // Polled once so that it wakes the connection's task.
-            let _ = self.look.insert(Box::pin(tokio::time::sleep(FIRST_LOOK))).as_mut().poll(context);
+            let _ = self.look.insert(Box::pin(tokio::time::sleep(delay))).as_mut().poll(context);
         }
     }
 

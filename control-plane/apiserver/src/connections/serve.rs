@@ -11,11 +11,10 @@ use arc_swap::ArcSwap;
 use axum::{body::Body, response::Response};
 use copepod_api::{Status, Timestamp};
 use copepod_base::task;
-use copepod_transport::watched_socket::WatchedSocket;
+use copepod_transport::{TLS_UNSENT_BYTES, watched_socket::WatchedSocket};
 use futures::{
-    FutureExt, StreamExt,
+    FutureExt,
     future::{BoxFuture, OptionFuture},
-    stream::FuturesUnordered,
 };
 use http::Request;
 use hyper::{body::Incoming, service::service_fn};
@@ -28,16 +27,17 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
     time::Instant,
 };
 use tokio_rustls::TlsAcceptor;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::monitoring::metrics::CLIENT_CERTIFICATE_SECONDS;
 use crate::{
     connections::{
-        address_limit::{self, AddressLimiter},
+        address_limit::{self, AddressLimiter, AddressSlot},
         client_issuers::ClientIssuers,
         cut_off::CutOff,
         limited_stream::LimitedStream,
@@ -46,6 +46,7 @@ use crate::{
     },
     request_line::RequestLine,
     requests::users,
+    when_woken::WhenWoken,
 };
 
 /// The number of connections that a server holds. Each costs some tens of kilobytes, and one agent, kubectl or
@@ -147,8 +148,7 @@ pub fn serve_with_limits(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let connections = TaskTracker::new();
-        let closing = CancellationToken::new();
+        let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => break,
@@ -157,26 +157,23 @@ pub fn serve_with_limits(
             let (stream, peer, permit) = accepted;
             let acceptor = TlsAcceptor::from(tls.load_full());
             let address_slot = limits.crowd.enter(peer.ip());
-            let routes =
-                if address_slot.is_over_limit { address_limit::too_many_connections().into() } else { routes.clone() };
-            let (stop, closing, limits) = (stop.clone(), closing.clone(), limits.clone());
-            let connection = connections.track_future(async move {
-                tokio::select! {
-                    biased;
-                    () = polled_when_woken(closing.cancelled()) => {}
-                    () = tokio::time::sleep(address_limit::REFUSAL_MAX), if address_slot.is_over_limit => {}
-                    () = serve_connection(stream, peer, acceptor, routes, limits, stop) => {}
-                }
-                drop((permit, address_slot));
-            });
-            task::isolated("API connection", connection);
+            let is_over_limit = address_slot.is_over_limit;
+            let routes = if is_over_limit { address_limit::too_many_connections().into() } else { routes.clone() };
+            let slots = (permit, address_slot);
+            let connection = serve_connection(stream, peer, acceptor, routes, limits.clone(), stop.clone(), slots);
+            if is_over_limit {
+                let refusal = tokio::time::timeout(address_limit::REFUSAL_MAX, connection).map(drop);
+                task::isolated_in(&mut connections, "API connection", refusal);
+            } else {
+                task::isolated_in(&mut connections, "API connection", connection);
+            }
+
+            while connections.try_join_next().is_some() {}
         }
+
         drop(listener);
-        connections.close();
-        if tokio::time::timeout(STOP_MAX, connections.wait()).await.is_err() {
-            closing.cancel();
-            connections.wait().await;
-        }
+        let _ = tokio::time::timeout(STOP_MAX, async { while connections.join_next().await.is_some() {} }).await;
+        connections.shutdown().await;
     })
 }
 
@@ -210,12 +207,6 @@ fn answer(routes: &ServerRoutes, request: Request<Body>) -> impl Future<Output =
     }
 }
 
-/// Waits for something rare beside a busy future. Otherwise each request and each watch event would poll it, and with a
-/// cancellation token take locks that all connections share.
-async fn polled_when_woken(rare: impl Future<Output = ()>) {
-    FuturesUnordered::from_iter([rare]).next().await;
-}
-
 async fn handshake(
     stream: TcpStream,
     peer: SocketAddr,
@@ -239,6 +230,7 @@ async fn serve_connection(
     routes: ServerRoutes,
     ConnectionLimits { strangers, issuers, .. }: ConnectionLimits,
     stop: CancellationToken,
+    _slots: (Option<OwnedSemaphorePermit>, AddressSlot),
 ) {
     let Some(mut stream) = handshake(stream, peer, &acceptor).await else { return };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -259,6 +251,9 @@ async fn serve_connection(
     } else if user.is_in(copepod_identity::MASTERS_GROUP) {
         // `copepod backup` reads nothing while it waits for its store.
         let _ = stream.get_mut().0.tolerate_slow_reader(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT);
+    }
+    if unauthenticated.is_none() {
+        stream.get_mut().1.set_buffer_limit(Some(TLS_UNSENT_BYTES));
     }
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
@@ -290,7 +285,7 @@ async fn serve_connection(
     builder.http2().max_frame_size(is_node.then_some(NODE_FRAME_BYTES_MAX));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(limited_stream), service);
     let mut connection = std::pin::pin!(connection);
-    let mut stopping = std::pin::pin!(polled_when_woken(until_stopping(&stop, &retired, &switch)));
+    let mut stopping = WhenWoken::new(until_stopping(&stop, &retired, &switch));
     let mut is_stopping = false;
     // Boxed: there are many thousands of connections, and few have this future.
     let mut expiry = unauthenticated.map(|connection| connection.wait_until_expired().boxed());
@@ -303,7 +298,7 @@ async fn serve_connection(
                 }
                 return;
             }
-            () = stopping.as_mut(), if !is_stopping => {
+            () = &mut stopping, if !is_stopping => {
                 is_stopping = true;
                 connection.as_mut().graceful_shutdown();
             }

@@ -4,12 +4,12 @@
 //! the log when the connection can take more bytes, so a client that reads slowly costs nothing but its cursor.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     convert::Infallible,
     hash::{BuildHasher, RandomState},
-    pin::Pin,
     sync::Arc,
     time::Duration,
+    vec,
 };
 
 use axum::{body::Body, response::Response};
@@ -34,6 +34,7 @@ use crate::{
         response, stalls,
     },
     watch_event_cache::{WatchEventCache, WatchEventFormat},
+    when_woken::WhenWoken,
 };
 
 /// Events are sent in pieces of about this size when there are many.
@@ -82,7 +83,10 @@ pub async fn answer(
     let counted = front.metrics.running(RequestLabels::of(&info, "watch", false, false));
     let content_type = frames.content_type();
     let lease_hook = node_leases::hook_for(front.config.lease_readers.as_ref(), &info);
-    let watch = Watch {
+    let ends_at = now + timeout;
+    let bookmark_at = allows_bookmarks.then(|| now + BOOKMARK_INTERVAL.mul_f64(0.75 + jitter() / 4.0));
+    // Boxed, because the stream moves it for each piece.
+    let watch = Box::new(Watch {
         store: front.store.clone(),
         versions: front.versions.clone(),
         fanout: front.watch_event_caches.of(&info.entry),
@@ -95,23 +99,33 @@ pub async fn answer(
         from,
         initial: sends_initial.then_some(InitialEvents { view, after: None }),
         marks_initial: sends_initial && allows_bookmarks,
-        events: VecDeque::new(),
+        events: vec::IntoIter::default(),
         columns_sent: false,
-        bookmark_at: allows_bookmarks.then(|| now + BOOKMARK_INTERVAL.mul_f64(0.75 + jitter() / 4.0)),
-        ends_at: now + timeout,
-        timer: Box::pin(tokio::time::sleep(timeout)),
+        allows_bookmarks,
+        ends_at,
+        timer: timer(bookmark_at, ends_at),
         has_ended: false,
         _counted: counted,
-    };
+    });
     let stream = futures::stream::unfold(watch, |mut watch| async move {
         let piece = watch.next().await?;
         Some((Ok::<_, Infallible>(piece), watch))
     });
     let store = front.store.clone();
+    let interruption = async move {
+        tokio::select! {
+            () = stalls::until_stalled(&*store) => {}
+            () = node_leases::report_watch(lease_hook) => {}
+        }
+    };
     // A clean end, so that the client resumes from its last revision and need not list again.
-    let stream = stream.take_until(async move { stalls::until_stalled(&*store).await });
-    let stream = stream.take_until(node_leases::report_watch(lease_hook));
+    let stream = stream.take_until(WhenWoken::new(interruption));
     Ok(response::typed(200, content_type, Body::from_stream(stream)))
+}
+
+/// Expires at the earlier of the two times.
+fn timer(bookmark_at: Option<Instant>, ends_at: Instant) -> WhenWoken<Sleep> {
+    WhenWoken::new(tokio::time::sleep_until(bookmark_at.map_or(ends_at, |at| at.min(ends_at))))
 }
 
 /// A number from 0 to 1 that differs between watches.
@@ -126,9 +140,6 @@ async fn convert_events(
     selection: &Selection,
     events: Vec<WatchEvent>,
 ) -> StatusResult<Vec<WatchEvent>> {
-    if !selection.needs_conversion() {
-        return Ok(events);
-    }
     let is_meant = |event: &WatchEvent| selection.is_in_namespace(&event.object.key.name);
     let mut events: Vec<WatchEvent> = events.into_iter().filter(is_meant).collect();
     let objects = events.iter().map(|event| event.object.clone());
@@ -168,63 +179,64 @@ struct Watch {
     /// A bookmark follows the initial objects.
     marks_initial: bool,
     /// Read from the log and not sent yet.
-    events: VecDeque<WatchEvent>,
+    events: vec::IntoIter<WatchEvent>,
     /// The first table of a stream has column definitions; the others do not.
     columns_sent: bool,
-    bookmark_at: Option<Instant>,
+    allows_bookmarks: bool,
     ends_at: Instant,
-    /// For the earlier of the two. It stays registered from one event to the next.
-    timer: Pin<Box<Sleep>>,
+    /// For the next bookmark or the end. It stays registered from one event to the next.
+    timer: WhenWoken<Sleep>,
     has_ended: bool,
     _counted: LongRunningRequest,
 }
 
 impl Watch {
-    /// The next piece of the stream; waits for events.
+    /// The next piece of the stream; waits for events. Rare steps are boxed, so that an event touches little memory.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.has_ended {
                 return None;
             }
-            let mut out = Vec::new();
-            if let Err(status) = self.write_initial(&mut out).await {
-                return Some(self.end(out, &status));
-            }
-            if !out.is_empty() {
-                return Some(page_offset::offset_from_page_start(out));
+
+            if self.initial.is_some() {
+                let mut out = Vec::new();
+                if let Err(status) = Box::pin(self.write_initial(&mut out)).await {
+                    return Some(self.end(out, &status));
+                }
+                if !out.is_empty() {
+                    return Some(page_offset::offset_from_page_start(out));
+                }
+                continue;
             }
             if let Some(piece) = self.events_piece() {
                 return Some(piece);
             }
-            if self.initial.is_some() {
-                continue;
-            }
-            let wake_at = self.bookmark_at.map_or(self.ends_at, |at| at.min(self.ends_at));
-            if self.timer.deadline() != wake_at {
-                self.timer.as_mut().reset(wake_at);
-            }
+
             let taken = tokio::select! {
+                biased;
+                () = &mut self.timer => None,
                 taken = self.cursor.next() => Some(taken),
-                () = self.timer.as_mut() => None,
             };
             match taken {
-                Some(Ok(events)) => match convert_events(&*self.store, &self.versions, &self.selection, events).await {
-                    Ok(events) => self.events = events.into(),
-                    Err(status) => return Some(self.end(out, &status)),
-                },
+                Some(Ok(events)) if self.selection.needs_conversion() => {
+                    match Box::pin(convert_events(&*self.store, &self.versions, &self.selection, events)).await {
+                        Ok(events) => self.events = events.into_iter(),
+                        Err(status) => return Some(self.end(Vec::new(), &status)),
+                    }
+                }
+                Some(Ok(events)) => self.events = events.into_iter(),
                 Some(Err(CompactedError { asked, oldest })) => {
                     let status = Status::expired(format!("too old resource version: {asked} ({oldest})"));
-                    return Some(self.end(out, &status));
+                    return Some(self.end(Vec::new(), &status));
                 }
                 None => {
-                    self.has_ended = Instant::now() >= self.ends_at;
-                    if let Some(at) = &mut self.bookmark_at {
-                        *at = Instant::now() + BOOKMARK_INTERVAL;
-                        // A bookmark says that the client has missed nothing.
-                        if stalls::is_following(&self.store.progress()) {
-                            let seen = self.cursor.position().max(self.from);
-                            return Some(self.bookmark(seen, false));
-                        }
+                    let now = Instant::now();
+                    self.has_ended = now >= self.ends_at;
+                    self.timer = timer(self.allows_bookmarks.then(|| now + BOOKMARK_INTERVAL), self.ends_at);
+                    // A bookmark says that the client has missed nothing.
+                    if self.allows_bookmarks && stalls::is_following(&self.store.progress()) {
+                        let seen = self.cursor.position().max(self.from);
+                        return Some(self.bookmark(seen, false));
                     }
                 }
             }
@@ -272,9 +284,8 @@ impl Watch {
     fn events_piece(&mut self) -> Option<Bytes> {
         let mut first = None;
         let mut more = Vec::new();
-        while self.initial.is_none()
-            && more.len() < PIECE_BYTES
-            && let Some(event) = self.events.pop_front()
+        while more.len() < PIECE_BYTES
+            && let Some(event) = self.events.next()
         {
             let Some(written) = self.event(&event) else { continue };
             match &first {
@@ -286,6 +297,10 @@ impl Watch {
                     more.extend_from_slice(&written);
                 }
             }
+        }
+        if self.events.as_slice().is_empty() {
+            // Frees the buffer on the thread that has just allocated it, which is cheaper than on another one.
+            self.events = vec::IntoIter::default();
         }
         if more.is_empty() { first } else { Some(page_offset::offset_from_page_start(more)) }
     }
@@ -318,8 +333,8 @@ impl Watch {
 
     /// The event of `object` at `revision`, encoded once for all watchers.
     fn shared(&mut self, kind: &'static str, object: &Arc<Object>, revision: Revision) -> Bytes {
-        let now = Timestamp::now();
         let is_table = matches!(self.shape, ObjectShape::Table(..));
+        let table_time = is_table.then(Timestamp::now);
         let form = WatchEventFormat {
             event: kind,
             revision,
@@ -327,12 +342,13 @@ impl Watch {
             form: self.form,
             is_protobuf: matches!(self.frames, WatchEncoder::Protobuf(_)),
             with_columns: is_table && !std::mem::replace(&mut self.columns_sent, true),
-            second: if is_table { now.as_second() } else { 0 },
+            second: table_time.map_or(0, |now| now.as_second()),
         };
         self.fanout.written(object, form, || {
             let object = if object.revision == revision { object.clone() } else { Arc::new(object.at(revision)) };
             let object = self.entry.show(&object);
             let mut out = Vec::with_capacity(object.size() + FRAME_BYTES);
+            let now = table_time.unwrap_or_else(Timestamp::now);
             let shown = |out: &mut Vec<u8>| {
                 shape::write(out, &self.entry, &object, (form.shape, form.form), now, form.with_columns)
             };
