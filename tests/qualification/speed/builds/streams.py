@@ -14,12 +14,14 @@ from qualification.lab import Failure, compile_hello
 from qualification.part import Context, Result, table
 from qualification.speed.builds import sides
 from qualification.speed.builds.application import Checkout, import_base
-from qualification.speed.builds.comparison import timed
+from qualification.speed.builds.comparison import Comparison, timed
 from qualification.speed.figures import Figure, Figures, compared, in_turn
 from qualification.speed.processes import cluster_cpu_seconds, cpu_seconds_with_children, network, waited_cpu_seconds
 from qualification.speed.sample_files import MIB
 
 FILE_MIB = 500
+# The least ratio of the times that passes.
+GOAL = 1
 ROWS = ("`cp` into a container", "`cp` out of a container", "`exec` with input", "`exec` with output")
 
 
@@ -96,10 +98,14 @@ def streams(context: Context) -> Result:
         docker = Client("docker", daemon.environment | over_tls, daemon.network, lambda: engine_cpu_seconds(daemon))
         copepod = Client(lab.copepod, lab.environment, site, lambda: cluster_cpu_seconds(lab))
         own, peer = in_turn(context, lambda: copepod.transfers(file), lambda: docker.transfers(file))
-        head = [f"{n_mib} MiB", "Copepod", f"Docker {daemon.version()}", "Ratio", "CPU: Copepod", "Docker", "Ratio"]
+        head = [f"{n_mib} MiB", "Copepod", f"Docker {daemon.version()}", "Ratio", "Goal"]
 
-    rows = ([row, *compared(own, peer, f"{row} time"), *compared(own, peer, f"{row} CPU")] for row in ROWS)
-    return Result(True, table(head, rows))
+    head += ["CPU: Copepod", "Docker", "Ratio"]
+    rows = (
+        [row, *compared(own, peer, f"{row} time"), f"{GOAL:.2f} ×", *compared(own, peer, f"{row} CPU")] for row in ROWS
+    )
+    is_met = all(Comparison(row, "Docker", own, peer, GOAL, f"{row} time").is_met for row in ROWS)
+    return Result(is_met, table(head, rows))
 
 
 def create_certificates(directory: Path) -> Path:
