@@ -412,7 +412,10 @@ impl Client {
         let name = ServerName::try_from(server_name.to_owned()).context("tls-server-name")?;
         // The kernel accepts connections even for a stopped process: only the handshake shows that it runs.
         match tokio::time::timeout(CONNECT_MAX, self.tls.connect(name, stream)).await {
-            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            Ok(Ok(mut stream)) => {
+                stream.get_mut().1.set_buffer_limit(Some(copepod_transport::TLS_UNSENT_BYTES));
+                Ok(Box::new(stream))
+            }
             Ok(Err(error)) => Err(match tls::TlsFailure::within(&error) {
                 Some(failure) if failure.kind == tls::TlsFailureKind::UnknownAuthority => {
                     self.away(&failure, Some(CaMismatch::UnknownServerCa))
