@@ -109,7 +109,7 @@ pub struct TreeSnapshot {
     /// Knows what has changed since the latest pass.
     watch: Option<TreeWatch>,
     watch_failure: Option<String>,
-    /// The `tree_version` that `send_ahead` saw, if the receiver had all files.
+    /// The `tree_version` that `send_ahead` saw, if it left the receiver with all files.
     version_ahead: Option<ContentId>,
     /// Copies that wait to be removed outside of the pause.
     stale: Vec<CopyId>,

@@ -105,8 +105,8 @@ impl<'a> VolumeBackup<'a> {
 
     pub fn save(&self, link: &mut VolumeLink, deduplicates: bool, hook_millis: Option<u64>) -> io::Result<()> {
         let (members, mut snapshots, answered) = self.negotiate(link, deduplicates)?;
-        let had_all = match deduplicates.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
-            Ok(had_all) => had_all == Some(true),
+        let has_all = match deduplicates.then(|| self.send_ahead(link, &members, &mut snapshots)).transpose() {
+            Ok(has_all) => has_all == Some(true),
             Err(error) => return members.iter().try_for_each(|member| self.fail(link, member, &with_advice(&error))),
         };
         let budget = HookBudget::of(hook_millis);
@@ -118,7 +118,7 @@ impl<'a> VolumeBackup<'a> {
             }
             None => Ok(()),
         };
-        let captured = link.keep_alive_during(|| self.capture(&members, &mut snapshots, had_all, &budget));
+        let captured = link.keep_alive_during(|| self.capture(&members, &mut snapshots, has_all, &budget));
         tell_hook_time(link)?;
         let (capture, mut pods) = match captured {
             Ok(both) => both,
@@ -167,22 +167,22 @@ impl<'a> VolumeBackup<'a> {
         Ok(())
     }
 
-    /// Returns whether the client had all files already.
+    /// Returns whether the client now has all files.
     fn send_ahead(
         &self,
         link: &mut VolumeLink,
         members: &[GroupMember<'_>],
         snapshots: &mut [TreeSnapshot],
     ) -> io::Result<bool> {
-        let mut had_all = true;
+        let mut has_all = true;
         let mut snapshots = snapshots.iter_mut().peekable();
         for member in members {
             match snapshots.next_if(|_| member.failure.is_none()) {
-                Some(snapshot) => had_all &= snapshot.send_ahead(link, self.check)?,
+                Some(snapshot) => has_all &= snapshot.send_ahead(link, self.check)?,
                 None => link.send(&ArchiveRecord::End)?,
             }
         }
-        Ok(had_all)
+        Ok(has_all)
     }
 
     fn fail(&self, link: &mut VolumeLink, member: &GroupMember<'_>, why: &str) -> io::Result<()> {
@@ -291,16 +291,16 @@ impl<'a> VolumeBackup<'a> {
         &self,
         members: &[GroupMember<'_>],
         snapshots: &mut [TreeSnapshot],
-        had_all: bool,
+        has_all: bool,
         budget: &Arc<HookBudget>,
     ) -> io::Result<(VolumeCapture, PreparedPods<'a>)> {
         let claims: Vec<&str> = members.iter().map(|member| member.claim).collect();
         let users = || cgroups_of(self.transfers, &self.users(&claims));
-        if !had_all {
+        if !has_all {
             snapshots.iter_mut().try_for_each(|snapshot| snapshot.plan(self.check))?;
         }
 
-        let may_be_at_rest = had_all && !self.users(&claims).iter().any(hooks::has_hooks);
+        let may_be_at_rest = has_all && !self.users(&claims).iter().any(hooks::has_hooks);
         let mut at_rest = if may_be_at_rest { VolumeCapture::at_rest(snapshots, self.check)? } else { None };
         let mut estimate = Duration::ZERO;
         if at_rest.is_none() {

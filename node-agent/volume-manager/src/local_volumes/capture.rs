@@ -36,7 +36,7 @@ pub struct VolumeCapture {
 }
 
 impl VolumeCapture {
-    /// Captures volumes without a pause, if none has changed since their receiver was found to have all their files.
+    /// Captures volumes without a pause, if none has changed since `send_ahead` left their receiver with all their files.
     pub fn at_rest(snapshots: &mut [TreeSnapshot], check: ProgressCheck<'_>) -> io::Result<Option<VolumeCapture>> {
         for snapshot in snapshots.iter_mut() {
             if !snapshot.capture_at_rest(check)? {

@@ -36,8 +36,8 @@ const BUSY_WITHIN: Duration = Duration::from_secs(3600);
 const BLOCK_PASSES_MAX: usize = 8;
 
 impl TreeSnapshot {
-    /// Sends the data of the settled files that the receiver lacks, and an `End`. Returns whether the receiver had all
-    /// files already: then there is nothing to `plan`.
+    /// Sends the data of the settled files that the receiver lacks, and an `End`. Returns whether the receiver now has
+    /// all files: then there is nothing to `plan`.
     ///
     /// After a failure the snapshot is of no use, as it may count on data that has not arrived.
     pub fn send_ahead(&mut self, link: &mut VolumeLink, check: ProgressCheck<'_>) -> io::Result<bool> {
@@ -50,12 +50,13 @@ impl TreeSnapshot {
             follows_loss: false,
             has_reflinks: None,
             has_postponed: false,
+            was_complete: true,
             in_place: HashMap::new(),
             n_paged_bytes: 0,
             digest: Some(VersionDigest::new()),
         };
         walk_with(&root, i64::MAX, &mut walk)?;
-        let AheadWalk { sender, has_reflinks, has_postponed, in_place, n_paged_bytes, digest, .. } = walk;
+        let AheadWalk { sender, has_reflinks, has_postponed, was_complete, in_place, n_paged_bytes, digest, .. } = walk;
         sender.finish()?;
         if n_paged_bytes <= IN_PLACE_BYTES_MAX {
             let wanted = block_size_for(n_paged_bytes);
@@ -63,8 +64,13 @@ impl TreeSnapshot {
         }
         self.has_reflinks = has_reflinks == Some(true);
         self.version_ahead = digest.map(VersionDigest::finish);
-        if self.version_ahead.is_none() && !self.has_reflinks {
+        if !was_complete && !self.has_reflinks {
             self.send_busy_files(link, has_postponed, check)?;
+
+            // Sending may have taken hours. Files that have changed meanwhile need a plan for their copies.
+            if self.space.0 > 0 {
+                self.version_ahead = None;
+            }
         }
         self.space = (0, self.places.iter().map(StagingDirectory::room).sum());
         link.send(&ArchiveRecord::End).map(|()| self.version_ahead.is_some())
@@ -145,6 +151,8 @@ struct AheadWalk<'a> {
     has_reflinks: Option<bool>,
     /// A settled file was not sent, because it is being rewritten.
     has_postponed: bool,
+    /// The receiver had all files so far before this walk.
+    was_complete: bool,
     in_place: HashMap<(u64, u64), InPlaceFile>,
     /// The size of all files that may be stored in blocks, whether they have changed or not.
     n_paged_bytes: u64,
@@ -164,7 +172,7 @@ impl AheadWalk<'_> {
         if self.snapshot.is_known(&found, &version) {
             return Ok(Some((found, version)));
         }
-        self.digest = None;
+        self.was_complete = false;
 
         if let Some(in_place) = self.examine(file, &metadata)? {
             self.in_place.insert((found.device, found.inode), in_place);
@@ -217,6 +225,9 @@ impl WalkObserver for AheadWalk<'_> {
                 Some(file) => self.offer(file)?,
                 None => self.unopened.take().map(|found| (found, *listed)),
             };
+            if known.is_none() {
+                self.digest = None;
+            }
             self.n_paged_bytes += known.filter(|(found, _)| has_pages(found)).map_or(0, |(found, _)| found.space());
 
             // The loss may be that of its attributes, which each pass must note again.

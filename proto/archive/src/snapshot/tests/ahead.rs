@@ -33,7 +33,7 @@ fn a_file_that_changes_after_it_was_sent_ahead_is_captured_anew_and_no_other() {
     settle();
     let mut snapshot = unplanned(&scene, true);
     let can_settle = snapshot.settling.is_some();
-    let ahead = sent(|link| assert!(!snapshot.send_ahead(link, GO_ON).unwrap()));
+    let ahead = sent(|link| assert_eq!(snapshot.send_ahead(link, GO_ON).unwrap(), can_settle));
     let n_known = ahead.iter().filter(|record| matches!(record, ArchiveRecord::Known(ids) if ids.len() == 1)).count();
     assert_eq!(n_known, if can_settle { names.len() } else { 0 });
     snapshot.plan(GO_ON).unwrap();
@@ -92,7 +92,7 @@ fn files_that_were_sent_ahead_need_no_room_and_may_go_after_the_capture() {
     settle();
     let mut snapshot = unplanned(&scene, false);
     let can_settle = snapshot.settling.is_some();
-    sent(|link| assert!(!snapshot.send_ahead(link, GO_ON).unwrap()));
+    sent(|link| assert_eq!(snapshot.send_ahead(link, GO_ON).unwrap(), can_settle));
     snapshot.plan(GO_ON).unwrap();
     assert_eq!(snapshot.capture(true, GO_ON).unwrap(), None);
     assert_eq!(snapshot.shortage().is_none(), can_settle);
@@ -148,10 +148,47 @@ fn only_a_tree_that_is_still_as_the_receiver_has_it_is_captured_in_one_walk() {
 }
 
 #[test]
+fn a_first_backup_is_at_rest_unless_a_file_is_written_after_it_was_sent() {
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum WriteTime {
+        Never,
+        DuringSending,
+        AfterSending,
+    }
+
+    let times = [WriteTime::Never, WriteTime::DuringSending, WriteTime::AfterSending];
+    let scenes = times.map(|time| (Scene::new(&[("f", 8192), ("g", 8192)]), time));
+    settle();
+
+    for (scene, time) in scenes {
+        let mut snapshot = unplanned(&scene, true);
+        let can_settle = snapshot.settling.is_some();
+        let write = || scene.file("f").write_all_at(b"late", 100);
+
+        // The third visit follows those of the root and of `f`.
+        let n_visits = AtomicUsize::new(0);
+        let on_visit = || match n_visits.fetch_add(1, Ordering::SeqCst) {
+            2 if time == WriteTime::DuringSending => write(),
+            _ => Ok(()),
+        };
+        let mut has_all = false;
+        sent(|link| has_all = snapshot.send_ahead(link, &on_visit).unwrap());
+        if !snapshot.has_reflinks {
+            assert_eq!(has_all, can_settle && time != WriteTime::DuringSending, "{time:?}");
+        }
+
+        if time == WriteTime::AfterSending {
+            write().unwrap();
+        }
+        assert_eq!(snapshot.capture_at_rest(GO_ON).unwrap(), can_settle && time == WriteTime::Never, "{time:?}");
+    }
+}
+
+#[test]
 fn a_directory_that_takes_the_place_of_the_volume_is_not_captured() {
     let scene = Scene::new(&[("f", 8192)]);
     let mut snapshot = unplanned(&scene, true);
-    sent(|link| assert!(!snapshot.send_ahead(link, GO_ON).unwrap()));
+    sent(|link| _ = snapshot.send_ahead(link, GO_ON).unwrap());
     fs::rename(&scene.volume, scene.directory.path().join("unmounted")).unwrap();
     fs::create_dir(&scene.volume).unwrap();
     let error = snapshot.capture(true, GO_ON).unwrap_err();
