@@ -30,10 +30,8 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
 
     let current = view.object(&Key::new(BACKUP_SCHEDULES, "", name.as_str())).map(|schedule| schedule.value());
     let current = current.and_then(|schedule| timing::spec_of(schedule).ok());
-    if current.as_ref().zip(base.as_ref()).is_some_and(|(current, base)| has_dropped_period(current, base)) {
-        return Err(Status::bad_request(format!(
-            "backupschedule/{name} keeps every backup of a duration, which this client would remove; upgrade the client"
-        )));
+    if let Some((current, base)) = current.as_ref().zip(base.as_ref()) {
+        check_read_completely(&name, current, base)?;
     }
 
     // Somebody who may only edit objects must not get an edit sealed by an administrator's next update.
@@ -81,10 +79,16 @@ pub(crate) fn check(backups: &ClusterBackups, proposal: ScheduleProposal) -> Sta
     })
 }
 
-/// Returns whether the client has read the current spec without its period, as 0.5.0 does. If such a client were told that
-/// the seal is invalid, it would replace the schedule with its own defaults.
-fn has_dropped_period(current: &BackupScheduleSpec, base: &BackupScheduleSpec) -> bool {
-    current.sealed == base.sealed && current.options.keep_seconds > 0 && base.options.keep_seconds == 0
+/// Refuses a client that has read the current spec without its period, as 0.5.0 does.
+///
+/// If that client were told that the seal is invalid, it would replace the schedule with its own defaults. Its
+/// `backup change-password` asks before it changes the repository, and continues after any refusal but 401 and 403.
+fn check_read_completely(name: &str, current: &BackupScheduleSpec, base: &BackupScheduleSpec) -> StatusResult<()> {
+    if current.sealed == base.sealed && current.options.keep_seconds > 0 && base.options.keep_seconds == 0 {
+        let why = "it keeps every backup of a duration, which this client would remove; upgrade the client";
+        return Err(Status::forbidden(&BACKUP_SCHEDULES, name, why));
+    }
+    Ok(())
 }
 
 /// Returns the catalog, and the spelling of the password that opens the repository.
@@ -124,13 +128,14 @@ mod tests {
             ..BackupScheduleSpec::default()
         };
 
-        for (case, current, base, expected) in [
+        for (case, current, base, is_refused) in [
             ("an old client", spec("a", 60), spec("a", 0), true),
             ("a new client", spec("a", 60), spec("a", 60), false),
             ("a schedule without a period", spec("a", 0), spec("a", 0), false),
             ("a period that was added meanwhile", spec("b", 60), spec("a", 0), false),
         ] {
-            assert_eq!(has_dropped_period(&current, &base), expected, "{case}");
+            let refusal = check_read_completely("nightly", &current, &base).err();
+            assert_eq!(refusal.map(|status| status.code()), is_refused.then_some(403), "{case}");
         }
     }
 }
