@@ -211,11 +211,23 @@ pub struct StoredCopy {
     /// When it was created, or ceased to be the current copy.
     pub since: Option<Timestamp>,
     pub expires: Option<Timestamp>,
+    /// The size, if it was measured for this list.
     pub n_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_size: Option<EarlierSize>,
     pub is_empty: bool,
     /// A standby of this copy's generation with a later time may have writes that this copy has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub covers_until: Option<Timestamp>,
+}
+
+/// The last known size of a copy that takes too long to measure. It is only for display.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EarlierSize {
+    pub n_bytes: u64,
+    /// The time since that measurement began.
+    pub age_seconds: u32,
 }
 
 /// What the leader asks of a node about its copies.
@@ -321,7 +333,7 @@ pub struct PrefetchedImage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyQuery {
-    /// The nodes measure their copies, which takes a walk over all files.
+    /// The nodes measure their copies, and wait a moment for the results.
     pub sizes: bool,
     /// Nodes that count as gone for good.
     pub without: Vec<String>,
@@ -355,7 +367,10 @@ pub struct ListedCopy {
     pub state: CopyState,
     pub since: Option<Timestamp>,
     pub expires: Option<Timestamp>,
+    /// The size, if it was measured for this list.
     pub n_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_size: Option<EarlierSize>,
     pub is_empty: bool,
 }
 

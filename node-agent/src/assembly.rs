@@ -311,14 +311,15 @@ impl LowerLayers {
         let (runtime, settings, api) = (backends.runtime.clone(), config.kubelet_configuration(), self.api.clone());
         let streams = Arc::new(PodStreams::new(node.clone(), workers.clone(), runtime.clone()));
         let image_store = image_store_disk(config, self.attainable.clone());
-        let disks = NodeDisks::new(node.clone(), storage.clone(), workers.clone(), image_store);
-        let metrics = NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), disks, backends);
+        let disks = Arc::new(NodeDisks::new(node.clone(), storage.clone(), workers.clone(), image_store));
+        let metrics =
+            NodeMetrics::new(node.clone(), view.clone(), workers.clone(), csi.clone(), disks.clone(), backends);
         let api = KubeletApi::new(node.clone(), settings, api, dial.clone(), workers.clone(), streams.clone(), metrics);
         let api = Arc::new(api);
         let volumes = VolumeTransfers::start(
             node.clone(),
             workers.clone(),
-            storage.clone(),
+            (storage.clone(), disks),
             csi.clone(),
             runtime,
             events.clone(),

@@ -186,6 +186,7 @@ impl CopyUsers {
             since: copy.since,
             expires: copy.expires,
             n_bytes: copy.n_bytes,
+            earlier_size: copy.earlier_size,
             is_empty: copy.is_empty,
         }
     }

@@ -30,7 +30,7 @@ pub struct NodeMetrics {
     runtime: Arc<dyn RuntimeBackend>,
     network: Arc<dyn NetworkBackend>,
     host: Arc<dyn Host>,
-    disks: NodeDisks,
+    disks: Arc<NodeDisks>,
     rates: summary::CpuRates,
     walks: ephemeral_storage::EphemeralStorageScanner,
     silent: volume_stats::PendingStatfs,
@@ -42,7 +42,7 @@ impl NodeMetrics {
         view: NodeViewReader,
         workers: Arc<PodWorkers>,
         csi: Arc<NodeCsi>,
-        disks: NodeDisks,
+        disks: Arc<NodeDisks>,
         backends: &AgentBackends,
     ) -> NodeMetrics {
         NodeMetrics {

@@ -41,7 +41,7 @@ use self::{
     backup::VolumeBackup,
     sequence::{OrderSequence, OrderTicket},
 };
-use crate::frames::TunnelSender;
+use crate::{frames::TunnelSender, metrics::NodeDisks};
 
 /// Messages that have arrived and wait for the disk.
 const QUEUE: usize = 8;
@@ -55,6 +55,7 @@ pub struct VolumeTransfers {
     node: Arc<NodeInfo>,
     workers: Arc<PodWorkers>,
     storage: Arc<LocalVolumes>,
+    disks: Arc<NodeDisks>,
     csi: Arc<NodeCsi>,
     runtime: Arc<dyn RuntimeBackend>,
     events: Arc<EventRecorder>,
@@ -67,7 +68,7 @@ impl VolumeTransfers {
     pub fn start(
         node: Arc<NodeInfo>,
         workers: Arc<PodWorkers>,
-        storage: Arc<LocalVolumes>,
+        (storage, disks): (Arc<LocalVolumes>, Arc<NodeDisks>),
         csi: Arc<NodeCsi>,
         runtime: Arc<dyn RuntimeBackend>,
         events: Arc<EventRecorder>,
@@ -78,7 +79,8 @@ impl VolumeTransfers {
         }
 
         let sequence = OrderSequence::default();
-        let transfers = Arc::new(VolumeTransfers { node, workers, storage, csi, runtime, events, images, sequence });
+        let transfers =
+            Arc::new(VolumeTransfers { node, workers, storage, disks, csi, runtime, events, images, sequence });
         backup::recover(&transfers);
         standbys::recover(&transfers.storage);
         task::essential_until_done("volume copy expiry", moves::expire_old_copies(Arc::downgrade(&transfers.storage)));

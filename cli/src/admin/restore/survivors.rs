@@ -64,6 +64,7 @@ mod tests {
             since: Some(at(second)),
             expires: None,
             n_bytes: None,
+            earlier_size: None,
             is_empty: false,
         }
     }

@@ -9,9 +9,13 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
 };
 
-use copepod_api::{MetricsPage, volume_copies::CopyRole};
+use copepod_api::{
+    MetricsPage,
+    volume_copies::{CopyRole, StoredCopy},
+};
 use copepod_base::disk::{DiskPolicy, DiskReading};
 use copepod_host::{NodeInfo, container_logs::retained};
 use copepod_pod_workers::{PodView, PodWorkers};
@@ -79,6 +83,17 @@ impl NodeDisks {
                 ("name", name.as_str()),
             ];
             page.sample(&labels, bytes.map_or(f64::NAN, |bytes| bytes as f64));
+        }
+    }
+
+    /// Fills in the sizes of copies. One that is not measured in time gets its earlier size, if there is one.
+    pub(crate) async fn measure_copies(&self, copies: &mut [StoredCopy]) {
+        let asked = Instant::now();
+        let layout = self.layout.clone();
+        self.scanner.scan(ScanPrecision::Copies, move || layout.targets()).await;
+
+        for copy in copies {
+            self.scanner.fill_in_size(copy, asked);
         }
     }
 
@@ -214,7 +229,7 @@ impl DiskLayout {
             let claim = copy.marker.claim.unwrap_or_default();
             let owner =
                 DirectoryOwner { kind, id: copy.id, volume: copy.handle, namespace: claim.namespace, name: claim.name };
-            targets.push(ScanTarget { owner, root: self.node.storage_dir(), directories: vec![path] });
+            targets.push(ScanTarget::of_copy(owner, &self.node.storage_dir(), path));
         }
         Ok(targets)
     }

@@ -17,12 +17,15 @@ pub fn answer(
     gone: &CancellationToken,
 ) -> io::Result<()> {
     let order = link.reader.read_document::<CopyOrder>()?;
-    let answer = link.keep_alive_during(|| carry_out(transfers, ticket, order, &|| check_connection(gone)))?;
+    let runtime = Handle::current();
+    let answer =
+        link.keep_alive_during(|| carry_out(transfers, &runtime, ticket, order, &|| check_connection(gone)))?;
     link.send_document(&answer)
 }
 
 fn carry_out(
     transfers: &VolumeTransfers,
+    runtime: &Handle,
     ticket: OrderTicket,
     order: CopyOrder,
     check: ProgressCheck<'_>,
@@ -33,7 +36,13 @@ fn carry_out(
     admit()?;
 
     Ok(match order {
-        CopyOrder::List { sizes, after } => json!(storage.list(node, &after, sizes.then_some(check))?),
+        CopyOrder::List { sizes, after } => {
+            let mut copies = storage.list(node, &after)?;
+            if sizes && !copies.is_empty() {
+                runtime.block_on(transfers.disks.measure_copies(&mut copies));
+            }
+            json!(copies)
+        }
         CopyOrder::Stamp { handle, generation, claim } => json!(storage.stamp(&handle, generation, claim)?),
         CopyOrder::Supersede { handle, successor, retire: true } => {
             storage.retire(&handle, successor, admit).map(|()| Value::Null)?

@@ -37,7 +37,7 @@ impl Disk {
     }
 
     fn copies(&self) -> Vec<StoredCopy> {
-        let mut copies = self.volumes.list("n1", "", None).unwrap();
+        let mut copies = self.volumes.list("n1", "").unwrap();
         copies.sort_by_key(|copy| copy.marker.generation);
         copies
     }

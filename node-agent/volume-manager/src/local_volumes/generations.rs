@@ -1,6 +1,6 @@
 //! Lists the copies of this node, records their generations, and gives them to claims.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf, sync::Mutex, thread};
+use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf};
 
 use copepod_api::{
     Timestamp,
@@ -14,9 +14,6 @@ use super::{
     markers::{CopyPlace, CopyRecord, DirectoryIdentity},
     old_copies::expiry,
 };
-
-/// Measuring waits for the disk or for one system call per file, so a few copies take hardly longer than one.
-const MEASURED_AT_ONCE: usize = 4;
 
 /// Short enough to type. Two copies of a cluster with the same one are refused, not confused.
 fn copy_id(node: &str, inode: DirectoryIdentity) -> String {
@@ -36,37 +33,13 @@ impl LocalVolumes {
         self.marker(name).is_ok_and(|marker| marker.is_some_and(|marker| marker.successor.is_some()))
     }
 
-    /// A page of the copies, by their ids. With `sizes`, which says when to give up, each is measured.
-    pub fn list(&self, node: &str, after: &str, sizes: Option<ProgressCheck<'_>>) -> io::Result<Vec<StoredCopy>> {
+    /// A page of the copies, by their ids and without their sizes.
+    pub fn list(&self, node: &str, after: &str) -> io::Result<Vec<StoredCopy>> {
         let mut found = self.places(node)?;
         found.retain(|(_, copy)| copy.id.as_str() > after);
         found.sort_by(|(_, one), (_, other)| one.id.cmp(&other.id));
         found.truncate(COPIES_PER_PAGE);
-        if let Some(check) = sizes {
-            self.measure(&mut found, check)?;
-        }
         Ok(found.into_iter().map(|(_, copy)| copy).collect())
-    }
-
-    /// Fills in the sizes of the copies that can be measured, several at a time.
-    fn measure(&self, copies: &mut [(CopyPlace, StoredCopy)], check: ProgressCheck<'_>) -> io::Result<()> {
-        let n_threads = copies.len().min(MEASURED_AT_ONCE);
-        let waiting = Mutex::new(copies.iter_mut());
-        let take_next = || lock(&waiting).next();
-        let work = || {
-            while let Some((place, copy)) = take_next() {
-                let size = copepod_archive::space_of_tree(&place.directory(&self.dir), check);
-                copy.n_bytes = size.ok().map(|size| size.n_bytes);
-            }
-        };
-
-        thread::scope(|scope| {
-            for _ in 1..n_threads {
-                scope.spawn(work);
-            }
-            work();
-        });
-        check()
     }
 
     /// Returns each copy with its directory. A copy whose marker cannot be read is left out.
@@ -108,6 +81,7 @@ impl LocalVolumes {
             since: Timestamp::from_second(since.unwrap_or(attributes.ctime())).ok(),
             expires: expires.and_then(|second| Timestamp::from_second(second).ok()),
             n_bytes: None,
+            earlier_size: None,
             is_empty: is_vacant(&path).unwrap_or(false),
             covers_until,
         }))

@@ -299,7 +299,7 @@ fn a_promotion_back_keeps_the_copy_with_the_lost_writes_for_good() {
     node.drop_standby("wal", Some(Timestamp::MAX), &|| Ok(())).unwrap();
     node.expire_old_copies(Some(i64::MAX)).unwrap();
     let roles: BTreeSet<String> =
-        node.list("n2", "", None).unwrap().iter().map(|it| format!("{:?}", it.marker.role)).collect();
+        node.list("n2", "").unwrap().iter().map(|it| format!("{:?}", it.marker.role)).collect();
     assert_eq!(Vec::from_iter(roles), ["Abandoned", "Live"]);
     assert_eq!(fs::read_to_string(disks.path("n2/storage/.old/data/rows")).unwrap(), "lost");
 }
@@ -312,7 +312,7 @@ fn a_standby_that_a_later_generation_replaces_is_kept_for_good() {
         node.set_standby_aside(handle, Some(&StandbyMarker { generation, ..StandbyMarker::default() })).unwrap();
     }
     node.expire_old_copies(Some(i64::MAX)).unwrap();
-    let left = node.list("n2", "", None).unwrap();
+    let left = node.list("n2", "").unwrap();
     assert_eq!(Vec::from_iter(left.iter().map(|it| (it.handle.as_str(), it.marker.generation))), [("data", Some(5))]);
 }
 
@@ -335,7 +335,7 @@ fn a_source_reports_which_standbys_it_covers_even_after_a_move() {
     node.forget_sent("wal").unwrap();
 
     for (handle, expected) in [("data", taken), ("wal", Timestamp::UNIX_EPOCH)] {
-        let copy = node.list("n1", "", None).unwrap().into_iter().find(|copy| copy.handle == handle).unwrap();
+        let copy = node.list("n1", "").unwrap().into_iter().find(|copy| copy.handle == handle).unwrap();
         assert_eq!(copy.covers_until, Some(expected));
         node.retire(handle, CopySuccessor { node: "n2".to_owned(), generation: u64::MAX }, &|| Ok(())).unwrap();
         assert_eq!(node.find("n1", &copy.id).unwrap().covers_until, Some(expected));
@@ -348,7 +348,7 @@ fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
     let mut round = VolumeLink::new(Cursor::new(disks.send()), io::sink());
     let node = disks.node("n2");
     node.provide("data", 0).unwrap();
-    let before = node.list("n2", "", None).unwrap();
+    let before = node.list("n2", "").unwrap();
     let overtaken = || -> io::Result<()> {
         assert!(!lock(&node.state).busy.is_empty(), "the check must follow the wait");
         Err(io::Error::other("overtaken"))
@@ -362,5 +362,5 @@ fn an_order_that_was_overtaken_during_its_wait_changes_nothing() {
     assert!(node.receive(&["data"], &overtaken, &mut |_| Ok(())).is_err());
     assert!(node.adopt(("n2", &before[0].id), "data", 9, CopyClaim::default(), &overtaken).is_err());
     assert!(node.delete_copy("n2", &before[0].id, &overtaken).is_err());
-    assert_eq!(node.list("n2", "", None).unwrap(), before);
+    assert_eq!(node.list("n2", "").unwrap(), before);
 }

@@ -84,7 +84,7 @@ pub async fn list(args: VolumeListArgs, client: &Client, namespace: Option<&str>
         eprintln!("no node has a copy of a local volume");
     } else {
         let head = ["ID", "PVC", "NODE", "STATE", "SIZE", "AGE", "EXPIRES", "GENERATION", "PV"].map(str::to_owned);
-        let rows = report.copies.iter().map(|copy| row(&report, copy, Timestamp::now()));
+        let rows = report.copies.iter().map(|copy| row(&report, copy, !args.no_sizes, Timestamp::now()));
         print!("{}", table(&Vec::from_iter([head].into_iter().chain(rows))));
         report.copies.iter().filter_map(|copy| doubt(&report, copy)).for_each(|line| eprintln!("warning: {line}"));
     }
@@ -97,7 +97,7 @@ fn without_directory(report: &CopyReport) -> impl Iterator<Item = &String> {
     lost.filter(|name| !report.copies.iter().any(|copy| copy.handle == **name && copy.state == CopyState::InUse))
 }
 
-fn row(report: &CopyReport, copy: &ListedCopy, now: Timestamp) -> [String; 9] {
+fn row(report: &CopyReport, copy: &ListedCopy, has_sizes: bool, now: Timestamp) -> [String; 9] {
     let state = match copy.state {
         CopyState::InUse if report.silent.contains_key(&copy.node) => "Unreachable".to_owned(),
         CopyState::InUse if report.volumes.get(&copy.handle) == Some(&VolumeStanding::Lost) => "Outdated".to_owned(),
@@ -108,13 +108,25 @@ fn row(report: &CopyReport, copy: &ListedCopy, now: Timestamp) -> [String; 9] {
         copy.claim.clone(),
         Some(copy.node.clone()),
         Some(state),
-        copy.n_bytes.map(size_for_people),
+        (has_sizes && !copy.id.is_empty()).then(|| size_cell(copy, now)),
         copy.since.map(|since| format_age(Some(since.min(now)), now)),
         copy.expires.map(|end| format!("in {}", format_age(Some(now), end.max(now)))),
         Some(copy.generation.to_string()),
         Some(copy.handle.clone()),
     ];
     cells.map(|cell| cell.map_or("-".to_owned(), |text| plain(&text)))
+}
+
+/// Formats the size that a node has reported, with its age unless it is current.
+fn size_cell(copy: &ListedCopy, now: Timestamp) -> String {
+    match (copy.n_bytes, copy.earlier_size) {
+        (Some(n_bytes), _) => size_for_people(n_bytes),
+        (None, Some(earlier)) => {
+            let measured = now.checked_sub(Duration::from_secs(earlier.age_seconds.into())).ok();
+            format!("{} ({} ago)", size_for_people(earlier.n_bytes), format_age(measured, now))
+        }
+        (None, None) => "measuring".to_owned(),
+    }
 }
 
 /// What a copy's state does not say: that it may be the newest, or is not.
@@ -329,6 +341,8 @@ async fn delete_copy(client: &Client, copy: &ListedCopy) -> CliResult {
 
 #[cfg(test)]
 mod tests {
+    use copepod_api::volume_copies::EarlierSize;
+
     use super::*;
 
     fn copy(id: &str, generation: u64, state: CopyState) -> ListedCopy {
@@ -342,6 +356,7 @@ mod tests {
             since: Some(Timestamp::UNIX_EPOCH),
             expires: None,
             n_bytes: None,
+            earlier_size: None,
             is_empty: false,
         }
     }
@@ -378,6 +393,21 @@ mod tests {
 
         assert_eq!(ids("old"), ["deletes-data:shop/data"]);
         assert_eq!(ids("new"), ["deletes-data:shop/data", "loses-writes:shop/data"]);
+    }
+
+    #[test]
+    fn a_size_that_is_not_current_is_shown_with_its_age() {
+        let earlier = Some(EarlierSize { n_bytes: 3 << 20, age_seconds: 45 });
+        for (id, has_sizes, n_bytes, earlier_size, expected) in [
+            ("a", true, Some(2 << 20), None, "2.0 MiB"),
+            ("a", true, None, earlier, "3.0 MiB (45s ago)"),
+            ("a", true, None, None, "measuring"),
+            ("a", false, None, None, "-"),
+            ("", true, None, None, "-"),
+        ] {
+            let copy = ListedCopy { n_bytes, earlier_size, ..copy(id, 1, CopyState::InUse) };
+            assert_eq!(row(&CopyReport::default(), &copy, has_sizes, Timestamp::UNIX_EPOCH)[4], expected);
+        }
     }
 
     #[test]

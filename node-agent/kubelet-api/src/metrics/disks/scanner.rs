@@ -7,13 +7,17 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use copepod_api::CollectMap;
+use copepod_api::{
+    CollectMap,
+    volume_copies::{EarlierSize, StoredCopy},
+};
 use copepod_base::{
     disk::{DiskReading, default_floor},
     lock, task,
@@ -22,6 +26,9 @@ use copepod_host::disk_usage;
 
 /// How long a response waits. A walk that takes longer continues, and a later response has its result.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The same for a list of copies, which shows the age of each earlier result.
+const COPIES_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// All directories together may be walked for one part of this many of the time.
 const REST_FACTOR: u32 = 10;
@@ -40,6 +47,18 @@ pub enum ScanPrecision {
     Exact,
     /// The same, but only volumes are measured.
     ExactVolumes,
+    /// All copies of volumes are measured, without a rest. An administrator's list of them asks for this.
+    Copies,
+}
+
+impl ScanPrecision {
+    fn covers(self, owner: &DirectoryOwner) -> bool {
+        match self {
+            ScanPrecision::Rough | ScanPrecision::Exact => true,
+            ScanPrecision::ExactVolumes => owner.kind == "volume",
+            ScanPrecision::Copies => !owner.volume.is_empty(),
+        }
+    }
 }
 
 /// Directories that are measured together.
@@ -49,6 +68,8 @@ pub(super) struct ScanTarget {
     /// A directory that stands for their file system.
     pub root: PathBuf,
     pub directories: Vec<PathBuf>,
+    /// The inode of a copy's directory when it was listed.
+    inode: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -66,8 +87,21 @@ pub(super) struct DirectoryOwner {
 impl ScanTarget {
     pub fn new(kind: &'static str, id: &str, root: &Path, directories: Vec<PathBuf>) -> ScanTarget {
         let owner = DirectoryOwner { kind, id: id.to_owned(), ..DirectoryOwner::default() };
-        ScanTarget { owner, root: root.to_owned(), directories }
+        ScanTarget { owner, root: root.to_owned(), directories, inode: None }
     }
+
+    pub fn of_copy(owner: DirectoryOwner, root: &Path, directory: PathBuf) -> ScanTarget {
+        ScanTarget { owner, root: root.to_owned(), inode: inode_of(&directory), directories: vec![directory] }
+    }
+
+    /// Whether a move or a restore has renamed the copy since it was listed. A walk then misses its files.
+    fn is_renamed(&self) -> bool {
+        self.inode.is_some() && self.directories.iter().any(|directory| inode_of(directory) != self.inode)
+    }
+}
+
+fn inode_of(directory: &Path) -> Option<u64> {
+    fs::symlink_metadata(directory).ok().map(|found| found.ino())
 }
 
 pub(super) struct ScanResult {
@@ -114,12 +148,26 @@ impl DiskScanner {
             };
             task::blocking("disk usage", measure).await
         };
-        let is_current = matches!(tokio::time::timeout(WAIT_MAX, work).await, Ok(Ok(true)));
+        let wait = if precision == ScanPrecision::Copies { COPIES_WAIT_MAX } else { WAIT_MAX };
+        let is_current = matches!(tokio::time::timeout(wait, work).await, Ok(Ok(true)));
 
         let state = lock(&self.state);
         let size_of = |target: &ScanTarget| state.walks.get(&target.owner.id).map(|walk| walk.bytes);
         let sizes = state.targets.iter().map(|target| (target.clone(), size_of(target))).collect();
         ScanResult { sizes, is_outdated: !is_current }
+    }
+
+    /// Gives a copy the result of its last walk. That is its current size only if the walk began after `asked`.
+    pub fn fill_in_size(&self, copy: &mut StoredCopy, asked: Instant) {
+        let Some(walk) = lock(&self.state).walks.get(&copy.id).copied() else { return };
+
+        let began = walk.ended - walk.took;
+        if began >= asked {
+            copy.n_bytes = Some(walk.bytes);
+        } else {
+            let age_seconds = u32::try_from(began.elapsed().as_secs()).unwrap_or(u32::MAX);
+            copy.earlier_size = Some(EarlierSize { n_bytes: walk.bytes, age_seconds });
+        }
     }
 }
 
@@ -157,7 +205,7 @@ impl LastWalk {
 
     fn is_due(&self, precision: ScanPrecision, meter: DiskMeter, n_targets: u32, now: Instant) -> bool {
         let age = now.duration_since(self.ended);
-        if self.is_outdated(meter) {
+        if self.is_outdated(meter) && precision != ScanPrecision::Copies {
             return age >= self.took * URGENT_REST_FACTOR;
         }
 
@@ -165,6 +213,7 @@ impl LastWalk {
         let may_have_changed = match precision {
             ScanPrecision::Rough => churn > meter.large_change,
             ScanPrecision::Exact | ScanPrecision::ExactVolumes => churn > 0 || age >= EXACT_MAX_AGE,
+            ScanPrecision::Copies => return true,
         };
         may_have_changed && age >= self.took * REST_FACTOR * n_targets
     }
@@ -181,8 +230,10 @@ fn measure_due(state: &Mutex<ScanState>, mut targets: Vec<ScanTarget>, precision
         state.walks.clone()
     };
 
-    targets.retain(|target| precision != ScanPrecision::ExactVolumes || target.owner.kind == "volume");
-    targets.sort_by_key(|target| walks.get(&target.owner.id).map(|walk| walk.took));
+    targets.retain(|target| precision.covers(&target.owner));
+
+    // A directory that was never measured may take minutes, so those that are known to be quick come before it.
+    targets.sort_by_key(|target| walks.get(&target.owner.id).map_or(COPIES_WAIT_MAX, |walk| walk.took));
 
     let mut is_current = true;
     for target in targets {
@@ -196,7 +247,13 @@ fn measure_due(state: &Mutex<ScanState>, mut targets: Vec<ScanTarget>, precision
         }
 
         let bytes = target.directories.iter().map(|directory| disk_usage::used(directory).bytes).sum();
-        let walk = LastWalk { bytes, meter, ended: Instant::now(), took: began.elapsed() };
+        if target.is_renamed() {
+            is_current = false;
+            continue;
+        }
+
+        let ended = Instant::now();
+        let walk = LastWalk { bytes, meter, ended, took: ended - began };
         tracing::debug!(kind = target.owner.kind, id = target.owner.id, bytes, took = ?walk.took, "measured a directory");
         lock(state).walks.insert(target.owner.id, walk);
     }
@@ -224,6 +281,8 @@ mod tests {
             (Exact, meter(5001, 1), 29, false, "asking often does not keep the disk busy"),
             (Exact, meter(5000, 0), 59, false, "nothing has changed"),
             (Exact, meter(5000, 0), 60, true, "a file may have been moved"),
+            (Copies, meter(5000, 0), 0, true, "a list of copies wants current sizes"),
+            (Copies, meter(5200, 200), 0, true, "also after a large change"),
         ];
 
         for (precision, meter, seconds, is_due, why) in cases {
@@ -231,10 +290,56 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_copy_that_is_not_measured_in_time_has_only_an_earlier_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut target = ScanTarget::new("old-copy", "a", dir.path(), vec![dir.path().to_owned()]);
+        target.owner.volume = "pv".to_owned();
+        let scanner = DiskScanner::default();
+
+        // Returns how many MiB the copy has now, and had earlier.
+        let list = async || {
+            let asked = Instant::now();
+            let targets = vec![target.clone()];
+            scanner.scan(Copies, || Ok(targets)).await;
+
+            let mut copy = StoredCopy { id: "a".to_owned(), ..StoredCopy::default() };
+            scanner.fill_in_size(&mut copy, asked);
+            [copy.n_bytes, copy.earlier_size.map(|size| size.n_bytes)].map(|bytes| bytes.map(|bytes| bytes >> 20))
+        };
+        let add_mib = |name| fs::write(dir.path().join(name), vec![1; 1 << 20]).unwrap();
+
+        add_mib("first");
+        let long_walk = scanner.turn.lock().await;
+        assert_eq!(list().await, [None, None]);
+        drop(long_walk);
+        assert_eq!(list().await, [Some(1), None]);
+
+        add_mib("second");
+        let long_walk = scanner.turn.lock().await;
+        assert_eq!(list().await, [None, Some(1)]);
+        drop(long_walk);
+        assert_eq!(list().await, [Some(2), None]);
+    }
+
+    #[test]
+    fn a_copy_that_is_replaced_before_its_walk_does_not_get_the_size_of_its_successor() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pv");
+        fs::create_dir(&path).unwrap();
+        let target = ScanTarget::of_copy(DirectoryOwner::default(), dir.path(), path.clone());
+        fs::rename(&path, dir.path().join("old")).unwrap();
+        fs::create_dir(&path).unwrap();
+
+        let state = Mutex::default();
+        assert!(!measure_due(&state, vec![target], Exact));
+        assert!(lock(&state).walks.is_empty());
+    }
+
     #[test]
     fn only_what_is_asked_for_is_measured_and_a_renamed_copy_keeps_its_size() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("file"), vec![1; 64 << 10]).unwrap();
+        fs::write(dir.path().join("file"), vec![1; 64 << 10]).unwrap();
         let target = |kind, id| ScanTarget::new(kind, id, dir.path(), vec![dir.path().to_owned()]);
         let state = Mutex::default();
         let sizes = || lock::<ScanState>(&state).walks.iter().map(|(id, walk)| (id.clone(), walk.bytes)).collect();
@@ -243,7 +348,7 @@ mod tests {
         let first: Vec<(String, u64)> = sizes();
         assert!(matches!(&first[..], [(id, bytes)] if id == "a" && *bytes >= 64 << 10), "{first:?}");
 
-        std::fs::remove_file(dir.path().join("file")).unwrap();
+        fs::remove_file(dir.path().join("file")).unwrap();
         assert!(measure_due(&state, vec![target("old-copy", "a")], Rough));
         assert_eq!(sizes(), first, "the meter has not moved, so nothing is walked");
 
