@@ -157,6 +157,10 @@ impl<Q: Ord, A> Answers<Q, A> {
         together(questions.into_iter().map(|question| self.get(question)))
     }
 
+    pub fn has_open(&self) -> bool {
+        !self.open.borrow().is_empty()
+    }
+
     pub fn take_open(&mut self) -> BTreeSet<Q> {
         self.open.take()
     }

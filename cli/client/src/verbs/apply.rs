@@ -273,12 +273,14 @@ async fn decide(
         let intent = &*intent;
         let resumable = plan::resumable(intent, checkout);
         let decision = |facts: &ProjectFacts| {
-            // The plan would ask for these only in a round trip of their own.
-            let _ = facts
-                .image_metadata
-                .get_all(intent.built_pins.values().map(|pin| (intent.namespace.clone(), pin.clone())));
+            let plan = resumable(facts);
+            if facts.digests.has_open() {
+                // The plan would ask for these next, in a round trip of their own.
+                let built = intent.built_pins.values().map(|pin| (intent.namespace.clone(), pin.clone()));
+                let _ = facts.image_metadata.get_all(built);
+            }
 
-            let plan = resumable(facts)?;
+            let plan = plan?;
             let is_free = plan.request.release.as_ref().is_some_and(|order| turns::is_known_free(order, facts));
             Ok((plan, is_free))
         };
