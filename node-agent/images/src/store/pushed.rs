@@ -25,7 +25,7 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{Mutex, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -94,13 +94,23 @@ pub struct PushedBlobs {
     needed_at: Mutex<BTreeMap<(String, String), Instant>>,
     /// When a chunk was last stored.
     written_at: Mutex<Option<Instant>>,
+    /// The bytes that the running rebuilds of layers may write.
+    reserved: AtomicU64,
 }
 
 impl PushedBlobs {
     /// Agents that share a store have their own pushed blobs, as each removes those that it does not need.
     pub fn new(store: Store, node: &str, limits: PushLimits, retention: ImageRetention) -> PushedBlobs {
         let dir = store.dir().join(DIRECTORY).join(node);
-        PushedBlobs { store, dir, limits, retention, needed_at: Mutex::default(), written_at: Mutex::default() }
+        PushedBlobs {
+            store,
+            dir,
+            limits,
+            retention,
+            needed_at: Mutex::default(),
+            written_at: Mutex::default(),
+            reserved: AtomicU64::new(0),
+        }
     }
 
     /// Whether anything was ever pushed to a node with the store in this directory.

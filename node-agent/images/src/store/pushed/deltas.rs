@@ -6,6 +6,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{self, Cursor, Read, Seek, SeekFrom, Write},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use copepod_api::pushed_images::{LayerRebuild, VerifiedLayer};
@@ -91,7 +92,8 @@ impl PushedBlobs {
         }
 
         // The layer is stored both compressed and unpacked, and it may not shrink.
-        self.check_space(BlobPurpose::Keep, size.saturating_mul(2))?;
+        let (_reservation, all_reserved) = Reservation::add(&self.reserved, size.saturating_mul(2));
+        self.check_space(BlobPurpose::Keep, all_reserved)?;
         let shared = self.store.lock_shared()?;
         let mut blob = self.store.ingest()?;
         let (written, found) = read_ahead(
@@ -149,6 +151,26 @@ fn find_source<'a>(verified: &'a BTreeSet<Layer>, blob: &Digest) -> Result<&'a L
     layer.ok_or_else(|| ImageError::Missing(format!("the namespace has no layer {blob} on this node")))
 }
 
+/// Space that other rebuilds leave free until this is dropped.
+struct Reservation<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Reservation<'_> {
+    /// Also returns the sum of all reservations.
+    fn add(total: &AtomicU64, bytes: u64) -> (Reservation<'_>, u64) {
+        let of_others = total.fetch_add(bytes, Ordering::Relaxed);
+        (Reservation { total, bytes }, of_others.saturating_add(bytes))
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// A file without a name, which does not grow beyond the space for pushes.
 struct ScratchFile<'a> {
     blobs: &'a PushedBlobs,
@@ -160,7 +182,8 @@ struct ScratchFile<'a> {
 impl Write for ScratchFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.checked_bytes == 0 {
-            self.blobs.check_space(BlobPurpose::Keep, BYTES_PER_CHECK).map_err(io::Error::other)?;
+            let needed = BYTES_PER_CHECK + self.blobs.reserved.load(Ordering::Relaxed);
+            self.blobs.check_space(BlobPurpose::Keep, needed).map_err(io::Error::other)?;
             self.checked_bytes = BYTES_PER_CHECK;
         }
 
@@ -199,5 +222,38 @@ impl<I: Iterator<Item = Result<Vec<u8>, ImageError>>> Read for PieceReader<I> {
             self.current = Cursor::new(piece.map_err(io::Error::other)?);
         }
         self.current.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        k8s_openapi::ByteString,
+        pushed_images::{PiecedBlob, PushedBlob},
+    };
+    use copepod_oci::compress_piece;
+
+    use super::*;
+    use crate::{ImageRetention, PushLimits, Store};
+
+    #[test]
+    fn a_rebuild_leaves_the_space_that_another_one_has_reserved() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(directory.path()).unwrap();
+        let blobs = PushedBlobs::new(store, "n1", PushLimits::default(), ImageRetention::default());
+
+        let described = |bytes: &[u8]| PushedBlob { digest: Digest::of(bytes).to_string(), size: bytes.len() as u64 };
+        let archive = [0; 1024];
+        let mut encoded = Vec::new();
+        delta::encode(&archive[..], &[], &mut encoded).unwrap();
+        let inline = Some(ByteString(compress_piece(&encoded).unwrap()));
+        let delta = PiecedBlob { blob: described(&encoded), pieces: Vec::new(), inline };
+        let request = LayerRebuild { archive: described(&archive), sources: Vec::new(), delta };
+
+        let other = Reservation::add(&blobs.reserved, blobs.store.disk().unwrap().capacity);
+        assert!(matches!(blobs.rebuild("a", &request), Err(ImageError::NoRoom(_))));
+        drop(other);
+        blobs.rebuild("a", &request).unwrap();
+        assert_eq!(blobs.reserved.load(Ordering::Relaxed), 0);
     }
 }
