@@ -9,7 +9,7 @@ use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use axum::{body::Body, response::Response};
-use copepod_api::{Status, Timestamp};
+use copepod_api::{Status, Timestamp, User};
 use copepod_base::task;
 use copepod_transport::{TLS_UNSENT_BYTES, watched_socket::WatchedSocket};
 use futures::{
@@ -223,6 +223,19 @@ async fn handshake(
     None
 }
 
+/// Sets the limits of a connection whose client has a certificate.
+fn adapt_to_user(stream: &mut tokio_rustls::server::TlsStream<WatchedSocket>, user: &User) {
+    let (socket, tls) = stream.get_mut();
+    tls.set_buffer_limit(Some(TLS_UNSENT_BYTES));
+
+    if user.is_in(copepod_identity::NODES_GROUP) {
+        let _ = socket.give_up_after(NODE_SILENCE_MAX);
+    } else if user.is_in(copepod_identity::MASTERS_GROUP) {
+        // `copepod backup` reads nothing while it waits for its store.
+        let _ = socket.tolerate_slow_reader(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT);
+    }
+}
+
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -243,18 +256,12 @@ async fn serve_connection(
     let drain_time = if is_node { Duration::ZERO } else { DRAIN_MAX };
     let unauthenticated = user.is_none().then(|| strangers.enter());
     let unauthenticated_client = unauthenticated.as_ref().map(|connection| connection.client.clone());
-    let user = user.unwrap_or_else(users::anonymous);
     let streams_max = if unauthenticated.is_some() { STREAMS_MAX_WITHOUT_CERTIFICATE } else { STREAMS_MAX };
     let certificate = certificate.cloned();
-    if is_node {
-        let _ = stream.get_mut().0.give_up_after(NODE_SILENCE_MAX);
-    } else if user.is_in(copepod_identity::MASTERS_GROUP) {
-        // `copepod backup` reads nothing while it waits for its store.
-        let _ = stream.get_mut().0.tolerate_slow_reader(KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT);
+    if let Some(user) = &user {
+        adapt_to_user(&mut stream, user);
     }
-    if unauthenticated.is_none() {
-        stream.get_mut().1.set_buffer_limit(Some(TLS_UNSENT_BYTES));
-    }
+    let user = user.unwrap_or_else(users::anonymous);
     let limited_stream =
         LimitedStream::new(stream, ends_at.map(|end| end + drain_time), unauthenticated_client.clone()).await;
 
