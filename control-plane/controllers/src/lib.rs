@@ -26,6 +26,7 @@ pub mod server_flags;
 pub mod services;
 pub mod storage;
 mod time;
+mod warm_up;
 mod watch_events;
 pub mod work_queue;
 pub mod workloads;

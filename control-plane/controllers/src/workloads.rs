@@ -23,4 +23,3 @@ pub mod replicationcontroller;
 pub mod rollout_hold;
 pub(crate) mod set_context;
 pub mod statefulset;
-pub(crate) mod warm_up;

@@ -1,7 +1,7 @@
 //! Pods that get no traffic while a service has better ones.
 //!
 //! A pod of a Deployment with automatic rollback waits for its minimum uptime, so that a release that exits at once costs
-//! no request. If the pod is warm (`workloads/warm_up.rs`), it is enough that one pod of its ReplicaSet has lasted, because
+//! no request. If the pod is warm (`warm_up.rs`), it is enough that one pod of its ReplicaSet has lasted, because
 //! the rollout then removes old pods for it.
 //!
 //! The name of a Compose service leads to pods that are not healthy, or young and not yet warm, only while there are no
@@ -17,7 +17,7 @@ use copepod_api::{
 };
 use copepod_store::View;
 
-use crate::{pods, workloads::warm_up::WarmUp};
+use crate::{pods, warm_up::WarmUp};
 
 pub struct EndpointProbation<'a> {
     view: &'a View,

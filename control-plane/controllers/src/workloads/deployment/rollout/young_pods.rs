@@ -1,13 +1,13 @@
 //! Ready pods that have yet to reach their minimum uptime.
 //!
 //! The minimum uptime catches a release that exits on startup. One pod that has lasted shows that this release does not,
-//! so the rollout then replaces an old pod for each new one that is warm (`workloads/warm_up.rs`). Such pods are still not
+//! so the rollout then replaces an old pod for each new one that is warm (`warm_up.rs`). Such pods are still not
 //! *available*, and so the rollout is complete only when the youngest has lasted too.
 
 use copepod_api::{TypedObject, k8s_openapi::api::apps::v1::ReplicaSet, resource::PODS, rollouts};
 use copepod_store::View;
 
-use crate::{pods, workloads::warm_up::WarmUp};
+use crate::{pods, warm_up::WarmUp};
 
 #[derive(Clone, Copy, Default)]
 pub struct YoungPods {
