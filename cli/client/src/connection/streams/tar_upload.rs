@@ -58,13 +58,16 @@ fn append_tree(
     name: &Path,
 ) -> io::Result<()> {
     let metadata = from.symlink_metadata()?;
-    if !metadata.is_file() {
+    if metadata.is_dir() || metadata.is_symlink() {
         archive.append_path_with_name(from, name)?;
         for entry in metadata.is_dir().then(|| fs::read_dir(from)).transpose()?.into_iter().flatten() {
             let entry = entry?;
             append_tree(archive, checkout, &entry.path(), &name.join(entry.file_name()))?;
         }
         return Ok(());
+    }
+    if !metadata.is_file() {
+        return archive.append_data(&mut special_header(from)?, name, io::empty());
     }
 
     let file = File::open(from)?;
@@ -76,6 +79,17 @@ fn append_tree(
     }
     archive.append_data(&mut header, name, io::empty())?;
     write_content(archive.get_mut(), file, metadata.len())
+}
+
+/// Returns the header of a FIFO or a device. For these, `append_path_with_name` ignores the name and stores the local path.
+fn special_header(path: &Path) -> io::Result<tar::Header> {
+    let mut scratch = tar::Builder::new(Vec::new());
+    scratch.preserve_absolute(true);
+    scratch.append_path(path)?;
+
+    let mut scratch = tar::Archive::new(io::Cursor::new(scratch.into_inner()?));
+    let entry = scratch.entries()?.next().ok_or(io::ErrorKind::UnexpectedEof)??;
+    Ok(entry.header().clone())
 }
 
 /// Writes what follows the header of a file. The builder would copy 8 KiB at a time, whereas this reads directly into the
@@ -145,6 +159,21 @@ mod tests {
             entry.read_to_end(content).unwrap();
         }
         assert!(found == expected);
+    }
+
+    #[test]
+    fn a_special_file_is_stored_under_its_name_in_the_archive() {
+        if cfg!(windows) {
+            return;
+        }
+
+        let mut archive = tar::Builder::new(Vec::new());
+        append(&mut archive, Path::new("/dev/null"), Path::new("top/a")).unwrap();
+
+        let mut archive = tar::Archive::new(io::Cursor::new(archive.into_inner().unwrap()));
+        let entry = archive.entries().unwrap().next().unwrap().unwrap();
+        assert_eq!(entry.path().unwrap(), Path::new("top/a"));
+        assert_eq!(entry.header().entry_type(), tar::EntryType::Char);
     }
 
     #[test]
