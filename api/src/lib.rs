@@ -32,6 +32,7 @@ pub mod json_text;
 pub mod jsonpath;
 pub mod kind;
 pub mod kubernetes_messages;
+pub mod listening_ports;
 pub mod log_search;
 pub mod network_limits;
 pub mod node;

@@ -1,7 +1,6 @@
 //! What a pod requests, computed by the same code in the API server, the scheduler and the agents.
 
 pub mod ephemeral_containers;
-pub mod listening_ports;
 pub mod node_affinity;
 pub mod obstacles;
 pub mod pull_policy;

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 pub(crate) use self::node::PartialNode as NodeHead;
 pub use self::node::{NodeFacts, NodeReadiness};
-use crate::{Meta, Timestamp, pod::listening_ports};
+use crate::{Meta, Timestamp, listening_ports};
 
 /// The facts of the kinds that have any.
 #[derive(Clone, Debug)]

@@ -7,9 +7,9 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::{listening_ports, site_check};
+use super::site_check;
 pub use crate::failure_kinds::{PullFailureKind, VolumeFailureKind};
-use crate::kubernetes_messages;
+use crate::{kubernetes_messages, listening_ports};
 
 const IMAGE_CONDITION_PREFIX: &str = "image.copepod.io/";
 const VOLUME_CONDITION_PREFIX: &str = "volume.copepod.io/";

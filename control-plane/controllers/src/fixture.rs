@@ -464,7 +464,7 @@ impl ControllerFixture {
         if object["spec"]["containers"][0]["image"].as_str().is_some_and(|image| image.starts_with("timed")) {
             let running = json!({"running": {"startedAt": api_time::rfc3339(self.now)}});
             object["status"]["containerStatuses"] = json!([{"name": "c", "ready": true, "state": running}]);
-            let listening = json!({"type": copepod_api::pod::listening_ports::CONDITION, "status": "False"});
+            let listening = json!({"type": copepod_api::listening_ports::CONDITION, "status": "False"});
             object["status"]["conditions"].as_array_mut().unwrap().push(listening);
             object["status"]["podIP"] = json!(format!(
                 "10.0.1.{}",

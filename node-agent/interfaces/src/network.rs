@@ -6,7 +6,7 @@ mod tunnel_mode;
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-pub use copepod_api::pod::listening_ports::ListeningPorts;
+pub use copepod_api::listening_ports::ListeningPorts;
 use copepod_api::{cidr::IpNet, compose::port_scopes::PortScopes, node::ports::NodePortReport};
 use k8s_openapi::{Metadata, api::core::v1::Pod, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use tokio::sync::watch;

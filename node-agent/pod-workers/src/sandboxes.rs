@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc};
 
-use copepod_api::{Timestamp, compose::port_scopes::PortScopes, pod::listening_ports::ListeningPorts};
+use copepod_api::{Timestamp, compose::port_scopes::PortScopes, listening_ports::ListeningPorts};
 use copepod_assignments::NodeViewReader;
 use copepod_host::{AgentBackends, NodeInfo, cgroup_parent, container_logs::directories, pod_ref};
 use copepod_interfaces::{

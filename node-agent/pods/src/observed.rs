@@ -10,8 +10,8 @@ use std::{
 
 use copepod_api::{
     compose::tasks::ServiceRestart,
+    listening_ports::ListeningPorts,
     pod::{
-        listening_ports::ListeningPorts,
         obstacles::{PullFailureKind, StartObstacle},
         resource_requests::ResourceAmounts,
     },

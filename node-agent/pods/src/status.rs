@@ -3,8 +3,8 @@
 use copepod_api::{
     NODE_LOST, Timestamp,
     compose::tasks::RESTART_LIMIT_REACHED,
+    listening_ports,
     pod::{
-        listening_ports,
         obstacles::{self, StartObstacle},
         site_check,
         status::terminated,

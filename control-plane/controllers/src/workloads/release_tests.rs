@@ -2,7 +2,7 @@
 
 use copepod_api::{
     compose::PROJECT_LABEL,
-    pod::listening_ports,
+    listening_ports,
     resource::{ENDPOINT_SLICES, PODS},
     rollouts::{AUTO_ROLLBACK, MAX_UNREADY, MIN_UPTIME, WATCH_SECONDS},
 };

@@ -12,8 +12,8 @@ use copepod_api::{
     cidr::{AddedRanges, IpNet},
     compose::{self, isolation},
     json::set_field,
+    listening_ports::ListeningPorts,
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
-    pod::listening_ports::ListeningPorts,
     service_cidrs,
 };
 use copepod_base::{addresses::outbound_ipv6, lock};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use copepod_api::{Timestamp, pod::listening_ports::ListeningPorts};
+use copepod_api::{Timestamp, listening_ports::ListeningPorts};
 use copepod_interfaces::{ContainerImageConfig, Exit, PullError};
 use copepod_pods::{
     ActionKey, ImageDownload, PodFailure, ProbeKind, RunResources, RunSetup, site_check::SiteComparison,

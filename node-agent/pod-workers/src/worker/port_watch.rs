@@ -4,7 +4,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use copepod_api::{Timestamp, pod::listening_ports::ListeningPorts};
+use copepod_api::{Timestamp, listening_ports::ListeningPorts};
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::mpsc;
