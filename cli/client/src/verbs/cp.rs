@@ -173,7 +173,9 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
             eprintln!("skipped {}: not a regular file or directory", path.display());
         }
     }
-    Ok(())
+
+    // The exit status of `tar` follows the padding, and is lost if nobody reads that.
+    io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
 /// Replaces `target` with a new file, so that nothing is written through a link.
@@ -208,7 +210,7 @@ struct Pieces(std::sync::mpsc::SyncSender<Bytes>);
 impl OutputSink for Pieces {
     fn put(&mut self, data: Bytes) -> io::Result<()> {
         // Blocks until the disk keeps up; nothing else is to be done meanwhile.
-        self.0.send(data).map_err(io::Error::other)
+        self.0.send(data).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
