@@ -121,7 +121,7 @@ HEADLINES = [
 ]
 
 # These parts also fail if they only miss a goal, which leaves their figures valid. Other failures leave no table.
-PARTS_WITH_GOALS = ("builds", "edits")
+PARTS_WITH_GOALS = ("builds", "edits", "streams")
 
 # The parts in the manual's compatibility table, with what they test. Their results have a line from `part.passed_of`.
 SUITES = {
