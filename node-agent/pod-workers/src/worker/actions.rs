@@ -358,23 +358,27 @@ impl PodWorker {
             self.observed.containers.get(&name).and_then(|seen| seen.run.as_ref()).map_or(0, |run| run.attempt);
         let volumes = self.volumes.clone();
 
-        let watch = self.port_watch(&name).map(|watch| Box::pin(watch.run()));
+        let watch = self.port_watch(&name).map(Box::new);
         if watch.is_some() {
             // The report of the start already says that nothing listens.
             self.observed.listening_ports.get_or_insert_default();
         }
-        let watch = async move {
-            if let Some(watch) = watch {
-                watch.await;
-            }
-            std::future::pending().await
-        };
 
         let task = self.start_task(async move {
+            let polls = async {
+                if let Some(watch) = &watch {
+                    Box::pin(watch.run()).await;
+                }
+                std::future::pending().await
+            };
             let exit = tokio::select! {
                 exit = parts.containers.wait(&id) => exit,
-                never = watch => never,
+                never = polls => never,
             };
+            if let Some(watch) = &watch {
+                Box::pin(watch.report_after_exit()).await;
+            }
+
             let wanted = spec::container(&pod, &name);
             let is_job = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job");
             if let Some(wanted) = wanted.as_deref().filter(|_| is_job && exit.code != 0) {

@@ -42,8 +42,14 @@ impl PortWatch {
         self.parts.sandboxes.listening_ports(&self.netns).await
     }
 
+    /// Sends the ports that remain without the container. Its next run would otherwise seem to listen when it starts.
+    pub async fn report_after_exit(&self) {
+        let ports = self.ports().await;
+        let _ = self.messages.send(WorkerMessage::Listening(ports));
+    }
+
     /// Sends the ports to the worker whenever they change.
-    pub async fn run(self) {
+    pub async fn run(&self) {
         let mut sent = None;
         let mut age = Timestamp::now().duration_since(self.started_at).unsigned_abs();
         loop {
