@@ -260,6 +260,8 @@ impl<'a> ImagePush<'a> {
         if let Some(PushShortcuts { upload, previous, .. }) = self.shortcuts.get(name) {
             let mut seen = BTreeSet::new();
             let missing = exported.layers.iter().filter(|layer| !self.staging.is_in_cluster(&layer.diff_id));
+            // After a failed pull of the base, the node already has the pieces of the image's own layers.
+            let missing = missing.filter(|layer| !self.sent.contains(&layer.blob.to_string()));
             let missing: Vec<&Layer> = missing.filter(|layer| seen.insert(&layer.diff_id)).collect();
 
             self.progress().enter(PushStage::Reading);
@@ -280,7 +282,7 @@ impl<'a> ImagePush<'a> {
     }
 
     /// Sends the image's own layers, and then waits for the promised ones. Returns whether the node has those.
-    async fn await_base(&self, promised: &[VerifiedLayer], image: &StoredImage, name: &str) -> CliResult<bool> {
+    async fn await_base(&mut self, promised: &[VerifiedLayer], image: &StoredImage, name: &str) -> CliResult<bool> {
         let Some(pull) = self.base_pull(name) else { return Ok(false) };
         let own =
             image.layers.iter().filter(|it| !self.staging.is_in_cluster(&it.diff_id) && it.size > INLINE_BYTES_MAX);
@@ -293,7 +295,9 @@ impl<'a> ImagePush<'a> {
         self.sender.send_blobs(&upload, &own, false).await?;
 
         self.progress().enter(PushStage::PullingBase);
-        Ok(pull.wait_for(promised, &self.sender, &upload).await)
+        let is_complete = pull.wait_for(promised, &self.sender, &upload).await;
+        self.sent.extend(own.into_iter().map(|(blob, _)| blob.digest));
+        Ok(is_complete)
     }
 
     async fn push_from(&self, engine: ImageEngine, image: &str, name: &str) -> CliResult<Option<StoredImage>> {
