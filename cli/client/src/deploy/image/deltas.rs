@@ -1,7 +1,7 @@
 //! Sends changed layers as deltas against the layers that they replace.
 //!
-//! The node lists the blocks of the previous image's layers, mostly while the build runs. This machine keeps nothing
-//! between pushes, so a new CI runner sends as little as a laptop. A layer whose delta fails is sent as it is.
+//! The node lists the blocks of the previous image's layers, mostly while the build runs. A delta needs nothing from
+//! earlier pushes, so a new CI runner sends as little as a laptop. A layer whose delta fails is sent as it is.
 //!
 //! A delta without sources is the layer compressed with zstd, which is smaller than an engine's gzip. On a slow link,
 //! large new layers travel in that form, while they are being compressed.
