@@ -27,8 +27,9 @@ pub const SOURCES_MAX: usize = 8;
 /// How many blocks of a source can be referred to. That is enough for about 150,000 files.
 pub const BLOCKS_MAX: usize = 500_000;
 
-/// The bytes of each block in a block list.
-pub const HASH_BYTES: usize = 8;
+/// The bytes of each block in a block list. Even with `BLOCKS_MAX` old and new blocks, only one delta in a thousand has a
+/// wrong match, which costs an ordinary push.
+pub const HASH_BYTES: usize = 6;
 
 const VERSION: u8 = 1;
 const LITERAL: u8 = 255;
@@ -40,8 +41,11 @@ const BLOCK_BYTES: u64 = 64 << 10;
 /// The receiver decompresses every source that is used. A smaller block is no reason to use a further one.
 const NEW_SOURCE_BYTES_MIN: usize = 4 << 10;
 
-/// Bounds the decoder's memory at 8 MiB. The encoder uses a quarter of that.
+/// Bounds the decoder's memory at 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
+
+/// The compression level of a delta with sources. Little is left to compress then, so it can take twice as long per byte.
+const CHANGES_LEVEL: i32 = 6;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -77,7 +81,12 @@ pub fn encode(archive: impl Read, lists: &[&[u8]], delta: impl Write) -> io::Res
         }
     }
 
-    let encoder = zstd::Encoder::new(delta, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+    let level = if lists.is_empty() { zstd::DEFAULT_COMPRESSION_LEVEL } else { CHANGES_LEVEL };
+    let mut encoder = zstd::Encoder::new(delta, level)?;
+    // Packages often have the same code several times, such as for different module systems.
+    encoder.window_log(WINDOW_LOG_MAX)?;
+    encoder.long_distance_matching(true)?;
+
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, encoder);
     out.write_all(&[VERSION])?;
 
@@ -407,6 +416,13 @@ mod tests {
 
         let (size, _) = round_trip(&archive(&old, 1), &[&archive(&old, 1)]);
         assert!(size < 32, "{size}");
+    }
+
+    #[test]
+    fn new_content_that_repeats_megabytes_later_travels_once() {
+        let file = Seeded(1).bytes(3 << 20);
+        let (size, _) = round_trip(&archive(&[file.clone(), file], 1), &[&archive(&[], 0)]);
+        assert!(size < (3 << 20) + (64 << 10), "{size}");
     }
 
     #[test]
