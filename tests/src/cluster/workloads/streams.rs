@@ -42,6 +42,28 @@ fn fed(mut command: Command, input: &[u8]) -> Output {
 }
 
 #[test]
+#[ignore = "needs root, cluster"]
+fn exec_succeeds_only_if_no_wanted_output_is_lost() {
+    let cluster = LabCluster::up(1, 1);
+    cluster.apply(&POD.replace("IMAGE", BUSYBOX));
+    cluster.until("the pod runs", || cluster.get(&["pod", "box"])["status"]["phase"] == "Running");
+
+    let exec = |script: &str| cluster.command(&["exec", "box", "--", "sh", "-c", script]);
+    let closed_pipe = || std::io::pipe().unwrap().1;
+
+    let full_disk = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output = exec("echo dump").stdout(full_disk).output().unwrap();
+    assert!(!output.status.success() && text(&output).contains("No space left"), "{}", text(&output));
+
+    let output = exec("yes").stdout(closed_pipe()).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+
+    // The progress is larger than the container's pipe, so some of it arrives before the dump.
+    let output = exec("seq 200000 >&2; echo dump").stderr(closed_pipe()).output().unwrap();
+    assert_eq!((output.status.code(), output.stdout), (Some(0), b"dump\n".to_vec()));
+}
+
+#[test]
 #[ignore = "needs root, cluster, kubectl"]
 fn commands_ports_and_proxies_work_over_every_protocol() {
     // With two servers, every other request goes to a follower.

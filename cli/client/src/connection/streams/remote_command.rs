@@ -96,8 +96,12 @@ impl RemoteCommand {
                     ERROR if !data.is_empty() => return outcome(&data),
                     _ => Ok(()),
                 };
-                if let Err(error) = written {
-                    return outcome_of_failed_write(error);
+                match written.as_ref().map_err(io::Error::kind) {
+                    // It is no failure if a reader such as `head` has seen enough.
+                    Err(io::ErrorKind::BrokenPipe) if channel == STDOUT => return Ok(0),
+                    // The standard output may go to a file, which must be complete.
+                    Err(io::ErrorKind::BrokenPipe) => (),
+                    _ => written.context("failed to write the command's output")?,
                 }
             }
             Err(CliError::new("lost the connection before the command finished"))
@@ -106,14 +110,6 @@ impl RemoteCommand {
             () = up => Ok(0),
             code = down => code,
         }
-    }
-}
-
-/// It is no failure if a reader such as `head` has seen enough.
-fn outcome_of_failed_write(error: io::Error) -> CliResult<i32> {
-    match error.kind() {
-        io::ErrorKind::BrokenPipe => Ok(0),
-        _ => Err(error).context("failed to write the command's output"),
     }
 }
 
@@ -141,11 +137,5 @@ mod tests {
         assert_eq!(code(json!({"status": "Failure", "details": {"causes": causes}})), Ok(7));
         assert_eq!(code(json!({"status": "Failure", "message": "no such file"})), Err("no such file".to_owned()));
         assert!(outcome(b"nonsense").is_err());
-    }
-
-    #[test]
-    fn output_that_is_lost_is_a_failure_unless_its_reader_has_left() {
-        assert_eq!(outcome_of_failed_write(io::ErrorKind::BrokenPipe.into()).ok(), Some(0));
-        assert_eq!(outcome_of_failed_write(io::ErrorKind::StorageFull.into()).ok(), None);
     }
 }
