@@ -27,7 +27,7 @@ pub const SOURCES_MAX: usize = 8;
 /// How many blocks of a source can be referred to. That is enough for about 150,000 files.
 pub const BLOCKS_MAX: usize = 500_000;
 
-/// The bytes of each block in a block list. Even with `BLOCKS_MAX` old and new blocks, only one delta in a thousand has a
+/// The bytes of each block in a block list. With `BLOCKS_MAX` old and as many new blocks, one delta in a thousand has a
 /// wrong match, which costs an ordinary push.
 pub const HASH_BYTES: usize = 6;
 
@@ -44,7 +44,7 @@ const NEW_SOURCE_BYTES_MIN: usize = 4 << 10;
 /// Bounds the decoder's memory at 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
 
-/// The compression level of a delta with sources. Little is left to compress then, so it can take twice as long per byte.
+/// The compression level of a delta with sources. Little is left to compress then, so it can afford a slower one.
 const CHANGES_LEVEL: i32 = 6;
 
 const BUFFER_BYTES: usize = 256 << 10;
