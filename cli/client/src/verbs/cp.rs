@@ -178,17 +178,18 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
-/// Replaces `target` with a new file, so that nothing is written through a link.
+/// Replaces `target` with a complete new file, so that an interruption loses nothing, and nothing is written through a link.
 fn write_file(entry: &mut tar::Entry<'_, impl Read>, target: &Path, buffer: &mut [u8]) -> io::Result<()> {
-    let mut file = match File::create_new(target) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            std::fs::remove_file(target)?;
-            File::create_new(target)?
-        }
-        created => created?,
-    };
+    let directory = target.parent().unwrap_or(target);
+    let mut partial = tempfile::Builder::new().prefix("copepod-partial-").tempfile_in(directory)?;
+    fill(partial.as_file_mut(), entry, buffer)?;
+    partial.persist(target)?;
+    Ok(())
+}
+
+fn fill(file: &mut File, entry: &mut tar::Entry<'_, impl Read>, buffer: &mut [u8]) -> io::Result<()> {
     if let Ok(mode) = entry.header().mode() {
-        os::set_file_mode(&file, mode & 0o777)?;
+        os::set_file_mode(file, mode & 0o777)?;
     }
 
     let mut n_left = entry.size();
@@ -256,6 +257,8 @@ mod tests {
         assert_eq!(os::file_mode(&metadata).map(|mode| mode & 0o7777), cfg!(unix).then_some(0o750));
 
         assert!(unpack(&archive[..content.len()], "a", &target).is_err(), "the archive ends too early");
+        assert!(std::fs::read(&target).unwrap() == content, "the earlier file stays");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 
     #[test]
