@@ -94,7 +94,7 @@ async fn remove(lab: &Lab, consent: &Consent) -> CliResult<bool> {
     }
 
     if lab.is_simulated {
-        node_cleanup::remove_directory(&lab.directory())?;
+        remove_files(&lab.directory())?;
         if let Some(parent) = lab.directory().parent() {
             // It stays while the user has other simulated clusters.
             let _ = fs::remove_dir(parent);
@@ -132,12 +132,23 @@ fn remove_from_machine(lab: &Lab, ledger: &Ledger) -> CliResult {
     }
 
     for directory in [lab.run_directory(), lab.directory()] {
-        node_cleanup::remove_directory(&directory)?;
+        remove_files(&directory)?;
         // The parent directory is shared with real servers of this machine, so it is removed only when empty.
         let _ = directory.parent().filter(|_| is_last).map(fs::remove_dir);
     }
 
     Ok(())
+}
+
+/// Deletes a directory of a lab. The subdirectories go first, so that an interrupted `down` still finds the ledger.
+fn remove_files(directory: &Path) -> CliResult {
+    if !directory.is_symlink() {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            node_cleanup::remove_directory(&entry.path())?;
+        }
+    }
+    node_cleanup::remove_directory(directory)
 }
 
 /// The volumes and snapshots on the disks of the nodes, by their claims if a server answers.
@@ -185,4 +196,31 @@ fn restore_machine(ledger: &Ledger) -> CliResult {
         cgroup_mount::set_favordynmods(before).context("the cgroups' mount option favordynmods")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_files_of_a_lab_stay_until_its_subdirectories_are_gone() {
+        let home = tempfile::tempdir().unwrap();
+        let lab = home.path().join("lab");
+        let busy = lab.join("n1");
+        fs::create_dir_all(&busy).unwrap();
+        // The order of a directory's entries is arbitrary, so one file could stay by chance.
+        let files: Vec<_> = (0..50).map(|number| lab.join(number.to_string())).collect();
+        files.iter().for_each(|file| fs::write(file, "").unwrap());
+
+        assert!(Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&busy).status().unwrap().success());
+        let interrupted = remove_files(&lab);
+        assert!(Command::new("umount").arg(&busy).status().unwrap().success());
+        assert!(interrupted.is_err() && files.iter().all(|file| file.exists()));
+
+        remove_files(&lab).unwrap();
+        assert!(!lab.exists());
+    }
 }
