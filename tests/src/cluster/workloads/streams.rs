@@ -43,24 +43,20 @@ fn fed(mut command: Command, input: &[u8]) -> Output {
 
 #[test]
 #[ignore = "needs root, cluster"]
-fn exec_succeeds_only_if_no_wanted_output_is_lost() {
+fn exec_fails_if_its_output_is_lost() {
     let cluster = LabCluster::up(1, 1);
     cluster.apply(&POD.replace("IMAGE", BUSYBOX));
     cluster.until("the pod runs", || cluster.get(&["pod", "box"])["status"]["phase"] == "Running");
 
     let exec = |script: &str| cluster.command(&["exec", "box", "--", "sh", "-c", script]);
-    let closed_pipe = || std::io::pipe().unwrap().1;
+    let closed_pipe = std::io::pipe().unwrap().1;
 
     let full_disk = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let output = exec("echo dump").stdout(full_disk).output().unwrap();
     assert!(!output.status.success() && text(&output).contains("No space left"), "{}", text(&output));
 
-    let output = exec("yes").stdout(closed_pipe()).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-
-    // The progress is larger than the container's pipe, so some of it arrives before the dump.
-    let output = exec("seq 200000 >&2; echo dump").stderr(closed_pipe()).output().unwrap();
-    assert_eq!((output.status.code(), output.stdout), (Some(0), b"dump\n".to_vec()));
+    let status = exec("echo progress >&2; echo dump").stderr(closed_pipe).output().unwrap().status;
+    assert!(!status.success(), "{status}");
 }
 
 #[test]
