@@ -1,7 +1,7 @@
 //! `copepod cp`: copies files to and from a container, with the container's own `tar`.
 
 use std::{
-    fs::{File, FileTimes},
+    fs::FileTimes,
     io::{self, Read, Write},
     path::{Component, Path, PathBuf},
     time::{Duration, SystemTime},
@@ -182,22 +182,17 @@ fn unpack(archive: impl Read, name: &str, to: &Path) -> io::Result<()> {
 fn write_file(entry: &mut tar::Entry<'_, impl Read>, target: &Path, buffer: &mut [u8]) -> io::Result<()> {
     let directory = target.parent().unwrap_or(target);
     let mut partial = tempfile::Builder::new().prefix("copepod-partial-").tempfile_in(directory)?;
-    fill(partial.as_file_mut(), entry, buffer)?;
-    partial.persist(target)?;
-    Ok(())
-}
-
-fn fill(file: &mut File, entry: &mut tar::Entry<'_, impl Read>, buffer: &mut [u8]) -> io::Result<()> {
-    if let Ok(mode) = entry.header().mode() {
-        os::set_file_mode(file, mode & 0o777)?;
-    }
-
     let mut n_left = entry.size();
     while n_left > 0 {
         let n_bytes = n_left.min(buffer.len() as u64) as usize;
         entry.read_exact(&mut buffer[..n_bytes])?;
-        file.write_all(&buffer[..n_bytes])?;
+        partial.write_all(&buffer[..n_bytes])?;
         n_left -= n_bytes as u64;
+    }
+
+    let file = partial.persist(target)?;
+    if let Ok(mode) = entry.header().mode() {
+        os::set_file_mode(&file, mode & 0o777)?;
     }
 
     // Some programs take a time of zero for a missing file.
