@@ -44,7 +44,7 @@ const NEW_SOURCE_BYTES_MIN: usize = 4 << 10;
 /// Bounds the decoder's memory at 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
 
-/// The compression level of a delta with sources. Little is left to compress then, so it can afford a slower one.
+/// The compression level of a delta with sources. Little is left to compress then, so it can afford a slower level.
 const CHANGES_LEVEL: i32 = 6;
 
 const BUFFER_BYTES: usize = 256 << 10;
