@@ -29,7 +29,6 @@ use crate::{
     checker::STAGING,
     copy::begin_write_back,
     descriptors::{names, open_directory, open_root, path_of, pin},
-    early_sync::EarlySync,
     malformed,
     verifier::unpack,
 };
@@ -38,7 +37,7 @@ use crate::{
 /// little to wait for.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
-/// A shorter rest of a file waits for an `EarlySync` or the final one, where the kernel joins the writes of many files.
+/// A shorter rest of a file waits for that sync, where the kernel joins the writes of many files.
 const WRITE_BACK_BYTES_MIN: u64 = 64 << 10;
 
 /// Whether a directory has nothing that somebody put there.
@@ -123,7 +122,6 @@ pub struct TreeExtractor {
     /// Counts the attributes that could not be set.
     refused: TreeTotals,
     holds_old_files: bool,
-    early_sync: EarlySync,
 }
 
 impl TreeExtractor {
@@ -144,7 +142,6 @@ impl TreeExtractor {
             checker: TreeChecker::default(),
             refused: TreeTotals::default(),
             holds_old_files: false,
-            early_sync: EarlySync::default(),
         })
     }
 
@@ -201,8 +198,6 @@ impl TreeExtractor {
     }
 
     fn create(&mut self, entry: &TreeEntry) -> io::Result<()> {
-        self.early_sync.count_entry(&self.staging);
-
         let (name, attributes) = (&entry.name[..], entry.attributes.clone());
         let Some((parent, _)) = self.directories.last() else {
             self.directories.push((make_directory(&self.staging, b"new")?, attributes));

@@ -10,7 +10,6 @@ mod chunks;
 mod consistency;
 mod copy;
 mod descriptors;
-mod early_sync;
 mod extract;
 mod file_status;
 mod framing;
