@@ -104,7 +104,7 @@ HEADLINES = [
     Headline("backup", "nothing changed", "Back it up again, unchanged"),
     Headline("backup", "restore", "Restore that backup"),
     Headline("move", "move", "Move a volume of {head[0]} to another node"),
-    Headline("gateway", "https:64", "HTTPS requests per CPU second", own="{row[3]}", peer="nginx: {row[1]}"),
+    Headline("gateway", "https:64", "Logged HTTPS requests per CPU second", own="{row[3]}", peer="nginx: {row[1]}"),
     Headline("api", "create", "Create objects, 64 at a time"),
     Headline("api", "GET of different objects", "Read objects, 64 at a time"),
     Headline(
