@@ -59,6 +59,9 @@ const SEALED: &str = "sealed";
 const PARTIAL: &str = "partial";
 const UID: &str = "uid";
 
+/// Stands in `needed_at` for a namespace's directory, which is empty until the first file of a push has been written.
+const OWN_DIRECTORY: &str = "";
+
 /// Why a blob is stored, which decides how much of the disk it may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobPurpose {
@@ -130,10 +133,18 @@ impl PushedBlobs {
         Ok(self.directory(namespace)?.join(digest.hex()))
     }
 
+    /// Creates a namespace's directory, which `sweep` then keeps for its grace period even if it is empty.
+    fn create_directory(&self, namespace: &str) -> Result<PathBuf, ImageError> {
+        let dir = self.directory(namespace)?;
+        lock(&self.needed_at).insert((namespace.to_owned(), OWN_DIRECTORY.to_owned()), Instant::now());
+        fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
+        Ok(dir)
+    }
+
     /// Call it before each step of a push. Blobs outlive their images for a while, and a new namespace of the same name
     /// must not find them. So the first push of a namespace removes all but those of the images that it has.
     pub fn admit(&self, namespace: &str, uid: &str, manifests: &[Digest]) -> Result<(), ImageError> {
-        let dir = self.directory(namespace)?;
+        let dir = self.create_directory(namespace)?;
         let marker = dir.with_extension(UID);
         let _alone = lock(&self.needed_at);
         if fs::read(&marker).is_ok_and(|known| known == uid.as_bytes()) {
@@ -143,7 +154,6 @@ impl PushedBlobs {
         for path in children(&dir).iter().filter(|path| !needed.contains(&hex_of(path))) {
             remove_file(path)?;
         }
-        fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
         self.write_marker(&marker, uid)
     }
 
@@ -556,8 +566,11 @@ impl PushedBlobs {
                     false => remove_file(&path)?,
                 }
             }
-            // Fails unless it is empty.
-            if fs::remove_dir(&dir).is_ok() {
+
+            let key = (name(&dir), OWN_DIRECTORY.to_owned());
+            if let Some(at) = needed_at.get(&key).filter(|at| now.saturating_duration_since(**at) < grace) {
+                kept.insert(key, *at);
+            } else if fs::remove_dir(&dir).is_ok() {
                 let _ = fs::remove_file(dir.with_extension(UID));
             }
         }

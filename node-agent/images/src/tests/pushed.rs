@@ -229,6 +229,26 @@ fn pieces_arrive_in_any_order_and_are_joined_once() {
 }
 
 #[test]
+fn a_sweep_keeps_the_empty_directory_of_a_push_that_has_begun() {
+    let (node, blobs) = node(PushLimits::default());
+    let dir = node.store.dir().join("pushed/n1/a");
+    blobs.admit("a", "uid", &[]).unwrap();
+
+    for _ in 0..2 {
+        blobs.sweep(&[], Instant::now(), HOUR).unwrap();
+        assert!(dir.exists());
+    }
+
+    // Without the record of the uid, the next step would remove the piece.
+    blobs.write_piece("a", &compress_piece(b"one").unwrap()).unwrap();
+    blobs.admit("a", "uid", &[]).unwrap();
+    assert_eq!(blobs.inventory("a").unwrap().pieces.len(), 1);
+
+    blobs.sweep(&[], Instant::now() + HOUR, HOUR).unwrap();
+    assert!(!dir.exists());
+}
+
+#[test]
 fn a_damaged_piece_is_requested_again_and_a_wrong_order_is_refused() {
     let (node, blobs) = node(PushLimits::default());
     let pieced = [send_pieces(&blobs, "a", b"abcdef")];

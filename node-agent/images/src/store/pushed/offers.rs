@@ -136,8 +136,7 @@ impl PushedBlobs {
     /// The blobs are hard links, so they take no space.
     fn seal_stored(&self, namespace: &str, record: &ReferenceRecord) -> Result<(), ImageError> {
         let _shared = self.store.lock_shared()?;
-        let dir = self.directory(namespace)?;
-        fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
+        self.create_directory(namespace)?;
 
         for ((digest, size), stored) in self.store.files_of(&self.store.image(&record.manifest)?)? {
             let own = self.path(namespace, &digest)?;

@@ -55,10 +55,9 @@ impl PushedBlobs {
         }
         self.check_space(BlobPurpose::Keep, piece.len() as u64)?;
 
-        let dir = self.directory(namespace)?;
+        self.create_directory(namespace)?;
         lock(&self.needed_at).insert((namespace.to_owned(), PIECE.to_owned()), Instant::now());
         *lock(&self.written_at) = Some(Instant::now());
-        fs::create_dir_all(&dir).map_err(ImageError::io(dir.display().to_string()))?;
 
         // A piece is not synced, because `join` detects one that a power cut has damaged.
         let digest = Digest::of(&piece);
