@@ -114,6 +114,10 @@ pub enum Gate {
     ReleaseMessages,
     /// A schedule can keep all backups of a period. A leader of 0.5.0 would drop the field, and reject the seal.
     RetentionPeriods,
+    /// A namespace can take a pushed image from another one. An agent of 0.5.0 cannot link its blobs.
+    PromotedImages,
+    /// Namespaces can be previews. Servers and agents of 0.5.0 would neither confine them nor delete them.
+    Previews,
 }
 
 impl Gate {
@@ -135,6 +139,8 @@ impl Gate {
         Gate::SmallerPushes,
         Gate::ReleaseMessages,
         Gate::RetentionPeriods,
+        Gate::PromotedImages,
+        Gate::Previews,
     ];
 
     /// The level of the first release that has the new behaviour.
@@ -146,6 +152,7 @@ impl Gate {
             Gate::SmallerPushes => ClusterLevel(6),
             Gate::ReleaseMessages => ClusterLevel(6),
             Gate::RetentionPeriods => ClusterLevel(6),
+            Gate::PromotedImages | Gate::Previews => ClusterLevel(6),
             Gate::SingleReplicaMoves => ClusterLevel(6),
             Gate::LongerGracePeriod => ClusterLevel(6),
             Gate::PrivatePorts => ClusterLevel(6),

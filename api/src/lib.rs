@@ -41,6 +41,7 @@ pub mod patch;
 pub mod persistent_volumes;
 pub mod pod;
 pub mod port_claims;
+pub mod previews;
 pub mod projects;
 pub mod pulled_images;
 pub mod pushed_images;

@@ -8,6 +8,7 @@ use copepod_api::{
     backups::{REHEARSAL_ANNOTATION, RESTORES_ANNOTATION, RESTORES_NAMESPACE, last_restore_time},
     cidr::{AddedRanges, IpNet},
     persistent_volumes,
+    previews::PreviewMark,
     resource::{ENDPOINT_SLICES, NAMESPACES, PODS},
     rollouts::workloads::WorkloadObjects,
     selector::LabelSelector,
@@ -279,6 +280,11 @@ impl View {
     pub fn is_rehearsal(&self) -> bool {
         let namespace = self.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE));
         namespace.is_some_and(|namespace| namespace.meta.annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
+
+    /// Returns the mark of a namespace that is a preview.
+    pub fn preview(&self, namespace: &str) -> Option<PreviewMark<'_>> {
+        PreviewMark::of(&self.object(&Key::new(NAMESPACES, "", namespace))?.meta)
     }
 
     /// Returns when the state was last restored from a backup.
