@@ -4,6 +4,7 @@ pub mod changes;
 pub mod gather;
 mod git;
 pub mod image;
+pub mod previews;
 pub mod releases;
 pub(crate) mod secret_fields;
 pub(crate) mod seed;
@@ -77,6 +78,10 @@ pub fn warn(plan: &DeployPlan) {
     }
     copepod_compose::bind_notes(&plan.steps.binds).iter().for_each(|note| eprintln!("note: {}", plain(note)));
     manifests::print_left_out(&plan.steps);
+    if !plan.steps.not_in_preview.is_empty() {
+        let left_out = Vec::from_iter(plan.steps.not_in_preview.iter().map(|what| plain(what)));
+        eprintln!("note: a preview leaves out {}", left_out.join(", "));
+    }
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));
 }

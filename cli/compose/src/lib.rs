@@ -26,6 +26,7 @@ use serde_json::Value;
 pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::container_values::{ContainerValue, container_values};
+pub use convert::service_images::{BuildInput, ImagesByService, ServiceImage, service_images};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_names, service_variables,
 };
@@ -201,6 +202,10 @@ pub struct ComposeProject<'a> {
     pub is_replayed: bool,
     /// Whether the project gets the mark that closes it to other namespaces. One that has the mark keeps it.
     pub isolates: bool,
+    /// The host of the namespace, if it is a preview. That has no published ports, shared networks or `www` redirects.
+    pub preview_host: Option<&'a str>,
+    /// The PVCs that begin with the data of the preview's parent.
+    pub copied_volumes: &'a [String],
 }
 
 /// By image: its `VOLUME`s and `HEALTHCHECK`, or why they are unknown.
@@ -254,6 +259,8 @@ pub struct ComposeSteps {
     pub removed_files: Vec<RemovedFiles>,
     /// The paths within uploaded directories that are left out, relative to the project, each with its exceptions.
     pub left_out: BTreeSet<String>,
+    /// What is left out because the namespace is a preview, such as `the external network proxy`.
+    pub not_in_preview: BTreeSet<String>,
     /// The local files that are copied into Secrets, by a name that is the same in every checkout.
     pub copied_files: BTreeMap<String, CopiedLocalFile>,
 }
@@ -339,6 +346,8 @@ pub struct ComposeSeed {
     pub is_withheld: bool,
     /// The PVC does not exist, or its first copy is incomplete.
     pub is_new: bool,
+    /// The new PVC has the data of a preview's parent, so it gets only the files that Git tracks, and loses none.
+    pub is_overlay: bool,
     /// The PVC is new, and must not start empty.
     pub is_required: bool,
     /// The files that belong to the release, if the path is in a repository.
@@ -431,6 +440,16 @@ pub fn service_label(name: &str) -> String {
 /// Returns the name of the PVC that an `external` volume refers to.
 pub fn external_claim_name(volume: &str) -> String {
     convert::dns_label(volume)
+}
+
+/// Finds the mistakes that no value of a variable can fix, for a project whose stored variables are not known yet.
+pub fn check_without_variables(project: &ComposeProject, host: &dyn ComposeHost) -> Result<(), Vec<ComposeMessage>> {
+    let host = load::placeholders::PlaceholderHost::new(host);
+    match load::load(project, &host) {
+        Ok(model) => unread_keys::refuse_unknown(&model.root),
+        Err(_) if host.has_substituted() => load::check_syntax(project).map_err(|error| vec![error]),
+        Err(error) => Err(vec![error]),
+    }
 }
 
 pub fn convert(project: &ComposeProject, host: &dyn ComposeHost) -> Result<ConvertedProject, Vec<ComposeMessage>> {

@@ -2,6 +2,7 @@
 
 pub mod budget;
 mod merge;
+pub mod placeholders;
 pub mod variables;
 mod yaml;
 
@@ -148,6 +149,14 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
         });
     }
     Ok(ComposeModel { name, directory: project.directory.clone(), root, profiles, warnings: loader.warnings })
+}
+
+/// Checks that the files of the command line are YAML.
+pub fn check_syntax(project: &ComposeProject) -> Checked {
+    for (name, text) in &project.files {
+        yaml::parse(text, &file_of(project, name, &BTreeMap::new()))?;
+    }
+    Ok(())
 }
 
 /// The text of a file that a setting names. `usage` is `None` unless it has variables.

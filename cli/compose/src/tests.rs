@@ -7,6 +7,7 @@ mod grace_period;
 mod lifecycle;
 mod machine;
 mod ports;
+mod previews;
 mod secrecy;
 mod sharing;
 mod sites;

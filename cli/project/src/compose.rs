@@ -13,8 +13,8 @@ use copepod_api::{
     compose::{PROJECT_LABEL, pod_template},
 };
 use copepod_compose::{
-    ComposeHost, ComposeMessage, ComposeProject, ConvertedProject, MetadataByImage, VariablesByService, service_names,
-    service_variables,
+    ComposeHost, ComposeMessage, ComposeProject, ConvertedProject, ImagesByService, MetadataByImage,
+    VariablesByService, service_images, service_names, service_variables,
 };
 use serde_json::Value;
 
@@ -55,6 +55,8 @@ pub struct ProjectInput {
     prunable_services: BTreeSet<String>,
     /// This is `None` for an apply.
     edited: Option<EditedVariables>,
+    /// Its builds are read, but their images come from another namespace.
+    pub(crate) is_promoted: bool,
     pub stored: StoredProject,
 }
 
@@ -73,6 +75,7 @@ pub struct ConversionSettings<'a> {
     pub builds: bool,
     pub pruned_set: Option<&'a str>,
     pub live: &'a [Value],
+    pub copied_volumes: &'a [String],
     pub image_volumes: &'a MetadataByImage,
     pub salt: Option<&'a str>,
     /// Only the names of the objects are needed.
@@ -220,8 +223,10 @@ impl ProjectInput {
         &self,
         settings: &ConversionSettings<'_>,
     ) -> Result<(ConvertedProject, ProjectRecording, VariableReport), Vec<ProjectError>> {
-        let ConversionSettings { builds, pruned_set, live, image_volumes, salt, is_lenient } = *settings;
-        if builds && self.is_downloaded {
+        let ConversionSettings { builds, pruned_set, live, copied_volumes, image_volumes, salt, is_lenient } =
+            *settings;
+        let runs_builds = builds && !self.is_promoted;
+        if runs_builds && self.is_downloaded {
             return Err(vec![ProjectError::new("--build does not take a Compose file from a URL; download it first")]);
         }
 
@@ -234,6 +239,8 @@ impl ProjectInput {
         project.private_ports_refusal = self.stored.private_ports_refusal.as_deref().filter(|_| !is_lenient);
         project.is_replayed = self.edited.is_some();
         project.isolates = self.stored.can_isolate && !self.is_replay();
+        project.preview_host = self.stored.preview_host.as_deref().filter(|_| !is_lenient);
+        project.copied_volumes = copied_volumes;
         project.prunable_services = self.prunable_services.clone();
         let running = RunningVariables::new(released_services(&self.stored, builds), &self.stored.name, live);
         let purpose = match self.edited {
@@ -254,7 +261,7 @@ impl ProjectInput {
             _ => Ok(VariableReport::default()),
         };
         let mut report = report.map_err(|error| with_notes(vec![error], &warnings))?;
-        if builds {
+        if runs_builds {
             report.add_unset_build_secrets(&|name| machine.variable(name));
         }
 
@@ -320,6 +327,11 @@ impl ProjectInput {
 /// the services are judged by their Secrets.
 pub(crate) fn released_services(stored: &StoredProject, builds: bool) -> VariablesByService {
     of_release(stored, builds, service_variables)
+}
+
+/// Returns the images of the services in a release's source. If that is missing or unreadable, there are none.
+pub(crate) fn released_images(stored: &StoredProject) -> ImagesByService {
+    of_release(stored, true, service_images)
 }
 
 fn of_release<T: Default>(stored: &StoredProject, builds: bool, read: ServiceReader<T>) -> T {

@@ -7,16 +7,19 @@ use std::{
 };
 
 use copepod_api::{
-    Kind, Resource, StatusResult, Timestamp,
+    Kind, Meta, Resource, StatusResult, Timestamp,
     compose::lifecycle::ImageMetadata,
+    previews::PreviewMark,
     projects::ObjectOwner,
     pulled_images::ImageChoice,
     releases::{Release, ReleaseHistory, content::ReleaseContent},
+    resource::NAMESPACES,
     transactions::{ObjectPlace, ServerLimits},
 };
+use serde::Deserialize;
 use serde_json::Value;
 
-use crate::{Decided, Undecided};
+use crate::{Decided, Undecided, error::reading};
 
 /// The releases of a namespace, by project.
 pub type ProjectHistories = BTreeMap<String, ReleaseHistory>;
@@ -124,6 +127,22 @@ impl ProjectFacts {
     /// Returns the objects of a resource that has the version `v1`.
     pub fn list(&self, resource: &Resource, namespace: &str, label: Option<&'static str>) -> Decided<Option<&[Value]>> {
         Ok(self.lists.get((ObjectAddress::in_v1(resource, namespace, ""), label))?.as_deref())
+    }
+
+    /// Returns the host of a namespace that is a preview. The Namespace object is the only source of that fact, so
+    /// `env set`, `rollback` and an apply without `--preview` convert the files as the first apply did.
+    pub fn preview_host(&self, namespace: &str) -> Decided<Option<String>> {
+        if self.limits.is_none() {
+            return Ok(None);
+        }
+
+        let object = match self.objects.get(ObjectAddress::in_v1(&NAMESPACES, "", namespace))? {
+            // The server enforces the rules of a preview, even for a user who may not read its namespace.
+            Err(status) if status.code() < 429 && status.code() != 401 => return Ok(None),
+            response => response.as_ref()?,
+        };
+        let metadata = Meta::deserialize(&object["metadata"]).map_err(reading("the metadata of the namespace"))?;
+        Ok(PreviewMark::of(&metadata).map(|mark| mark.host.to_owned()))
     }
 
     pub fn path(&self, path: &Path) -> Decided<PathKind> {

@@ -6,6 +6,7 @@
 mod clones;
 pub(crate) mod evidence;
 mod files;
+mod previews;
 mod residents;
 pub(crate) mod sets;
 
@@ -22,11 +23,13 @@ use crate::{
 type IdentityRule = fn(&ProjectClues<'_>, &ProjectFacts) -> Decided<Option<ProjectIdentity>>;
 
 /// The first rule with a result decides.
-const RULES: [IdentityRule; 8] = [
+const RULES: [IdentityRule; 9] = [
     // The user has named a project, or one of its workloads.
     residents::of_name,
     // A Compose file is named after its folder, and a clone in another folder has applied it.
     clones::of_clone,
+    // The same in a preview, which has the data of that clone's project, but none of its releases.
+    previews::of_parent,
     // A Compose file states its project.
     of_compose_file,
     // The set of another path owns these manifests as a whole.
@@ -97,6 +100,11 @@ pub enum ProjectBasis {
 
 /// Returns `None` if the command has no project, and can do without one.
 pub fn identify(clues: &ProjectClues<'_>, facts: &ProjectFacts) -> Decided<Option<ProjectIdentity>> {
+    if clues.compose.is_some() {
+        // Asked now, this costs no round trip of its own.
+        let _ = facts.preview_host(clues.namespace);
+    }
+
     for rule in RULES {
         if let Some(identity) = rule(clues, facts)? {
             return Ok(Some(identity));

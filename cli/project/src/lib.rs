@@ -16,6 +16,7 @@ pub mod images;
 pub mod manifest;
 pub mod paths;
 pub mod plan;
+pub mod previews;
 pub mod senders;
 
 pub use error::{Decided, ProjectError, Undecided};

@@ -5,6 +5,7 @@ mod external_volumes;
 mod inline_values;
 pub mod literals;
 mod overtaken;
+pub mod promotion;
 pub mod rollback;
 mod salts;
 mod selection;
@@ -78,9 +79,13 @@ pub struct DeployIntent {
     pub fixed_images: BTreeMap<String, String>,
     /// By complete name: the pinned references of the `fixed_images` that were built without moving their tags.
     pub built_pins: BTreeMap<String, String>,
+    /// Present if the builds are taken from another namespace.
+    pub promotion: Option<promotion::ImagePromotion>,
     /// By the complete name of a pulled image: the digest to run, whatever runs now.
     pub fixed_digests: BTreeMap<String, String>,
     pub refresh: TagRefresh,
+    /// The PVCs that begin with the data of the parent, if the namespace is a preview.
+    pub copied_volumes: Vec<String>,
     /// The command applies nothing, so it misses no variable.
     pub is_for_names_only: bool,
     /// Who applies the files of this machine. This is `None` for a command that sends none.
@@ -387,6 +392,9 @@ fn plan_compose(
         if let Some(deployer) = &intent.deployer {
             plan.hazards.extend(untracked::review(deployer, project, &steps, &mut source));
         }
+        if let Some(promotion) = &intent.promotion {
+            promotion.record(order, &mut source);
+        }
         order.source = json!(source);
     }
 
@@ -457,6 +465,7 @@ fn commit_of(order: &ReleaseOrder, directory: &Path, facts: &ProjectFacts) -> De
     let mut warning = None;
     if let Some(live) = history.live()
         && *facts.missing_ancestors.get((directory.to_owned(), live.spec.commit.clone()))?
+        && facts.preview_host(&order.namespace)?.is_none()
     {
         warning = Some(format!(
             "this checkout does not contain commit {:.8} of the live release {}, so applying it may revert newer changes",

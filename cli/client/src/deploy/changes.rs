@@ -242,6 +242,7 @@ mod tests {
 
     fn converts(file: &Value) -> bool {
         let settings = ConversionSettings {
+            copied_volumes: &[],
             builds: false,
             pruned_set: None,
             live: &[],

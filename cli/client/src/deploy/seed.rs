@@ -115,6 +115,12 @@ impl<'a> SeedPlan<'a> {
         self.transfers.iter().filter_map(|(_, transfer)| transfer.possible_replacement()).collect()
     }
 
+    /// Returns the mark that a new PVC must be created with, because it gets files.
+    pub fn mark_of(&self, claim: &str) -> Option<&'static str> {
+        let (_, transfer) = self.transfers.iter().find(|(_, transfer)| transfer.seed.claim == claim)?;
+        Some(if transfer.has_files() { AWAITS_FILES } else { STAYS_EMPTY })
+    }
+
     pub fn has_transfers(&self) -> bool {
         !self.transfers.is_empty()
     }
@@ -246,8 +252,7 @@ impl<'a> SeedPlan<'a> {
             // A PVC that is still marked is applied again, because its size may have been raised.
             let live = get(client, claim).await?;
             if live.as_ref().is_none_or(|live| own.is_some() && mark(live).is_some()) {
-                let mark = own.map(|transfer| if transfer.has_files() { AWAITS_FILES } else { STAYS_EMPTY });
-                apply(client, claim, mark).await?;
+                apply(client, claim, self.mark_of(&claim.name)).await?;
             }
             if live.is_none() {
                 self.unused.push(claim);

@@ -103,6 +103,22 @@ pub fn past_timestamp(text: &str) -> Result<Timestamp, String> {
     require_past(timestamp(text)?, Timestamp::now(), &local_zone())
 }
 
+/// Reads a time as an end. A date includes its day, in UTC, and a time of day is the next such time.
+pub fn in_future(typed: TypedTime, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    match typed {
+        TypedTime::Number(_) => None,
+        TypedTime::Duration(duration) => now.checked_add(duration).ok(),
+        TypedTime::Exact(end) => Some(end),
+        TypedTime::Date(date) => Some(date.tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp()),
+        TypedTime::Local(local) => zone.to_timestamp(local).ok(),
+        TypedTime::TimeOfDay(time) => {
+            let now = zone.to_datetime(now);
+            let day = if time > now.time() { now.date() } else { now.date().tomorrow().ok()? };
+            zone.to_timestamp(day.to_datetime(time)).ok()
+        }
+    }
+}
+
 fn require_past(at: Timestamp, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, String> {
     if at.duration_since(now) <= CLOCK_DIFFERENCE_MAX {
         return Ok(at);

@@ -36,8 +36,9 @@ use crate::{
         image::{
             builders::{self, BuilderSearch},
             engine::ImageEngine,
-            push,
+            promotion, push,
         },
+        previews::{self, PreviewTarget},
         releases::{
             follow::ReleaseFollower,
             rollout::{self, DEFAULT_TIMEOUT},
@@ -47,14 +48,14 @@ use crate::{
         send::{AppliedManifests, Transactions, one_by_one},
     },
     error::{CliError, CliResult},
-    flags::duration,
+    flags::{duration, moments::TypedTime},
     manifests::{self, sources::ManifestSources},
     os::{print_on_interrupt, stop_on_signal},
 };
 
 #[derive(Args)]
 #[command(
-    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml --no-wait\n  copepod apply --build    # the Compose file in this directory"
+    after_help = "Examples:\n  copepod apply -f app/ --prune --wait\n  copepod apply -f compose.yaml --no-wait\n  copepod apply --build    # the Compose file in this directory\n  copepod -n shop apply --images-from staging\n  copepod -n staging apply --build --preview pr-12"
 )]
 pub struct Apply {
     #[command(flatten)]
@@ -81,9 +82,22 @@ pub struct Apply {
     /// Build and push the Compose file's images before applying it (implies --wait)
     #[arg(long, conflicts_with = "dry_run", help_heading = "Compose files")]
     build: bool,
+    /// Instead of building, deploy the images that the project's live release runs in this namespace (implies --wait)
+    #[arg(long, value_name = "NAMESPACE", value_parser = promotion::parse_source, conflicts_with_all = ["build", "dry_run"],
+        help_heading = "Compose files")]
+    images_from: Option<String>,
     /// Image builder to use [default: the first one available]
     #[arg(long, value_enum, env = "COPEPOD_BUILDER", help_heading = "Compose files")]
     builder: Option<ImageEngine>,
+    /// Deploy to the namespace NAMESPACE-NAME, a preview of the selected one. The first apply creates it with a copy of
+    /// that namespace's variables and volumes
+    #[arg(long, value_name = "NAME", value_parser = PreviewTarget::parse_name, conflicts_with_all = ["create_namespace", "images_from"],
+        help_heading = "Previews")]
+    preview: Option<String>,
+    /// When the preview is deleted. Accepts a duration from the end of this apply (12h, 7d), a date or a time, within
+    /// 14 days [default: 3d]
+    #[arg(long, value_name = "WHEN", value_parser = TypedTime::parse, requires = "preview", help_heading = "Previews")]
+    until: Option<TypedTime>,
     /// Maximum time to wait [default: 10m, or longer for slow Compose health checks]
     #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with = "dry_run")]
     timeout: Option<Duration>,
@@ -100,6 +114,8 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     apply.sources.default_to_compose_file()?;
     let client = &client.keeping_connections();
     client.consent().preview_if(apply.dry_run);
+    let preview = apply.preview.as_ref().map(|name| PreviewTarget::new(namespace.unwrap_or(client.namespace()), name));
+    let namespace = preview.as_ref().map(|preview| preview.namespace.as_str()).or(namespace);
     let scope = namespace.unwrap_or(client.namespace());
 
     // Both take about as long as the requests that come before their use.
@@ -121,31 +137,55 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
         intent.refresh = TagRefresh::All;
     }
     intent.builds = apply.build;
+    if let Some(source) = &apply.images_from {
+        Box::pin(promotion::choose(client, &mut intent, &checkout, source)).await?;
+    }
     if apply.create_namespace {
         let review = Box::pin(review_first_apply(client, &intent, &checkout));
         tokio::try_join!(client.limits(), super::create::ensure_namespace(client, scope, review))?;
     }
+
+    match &preview {
+        Some(preview) if apply.dry_run => preview.require(client, &checkout).await?,
+        Some(preview) => intent.copied_volumes = preview.open(client, &checkout, apply.until).await?.volumes,
+        None => (),
+    }
+    let outcome = Box::pin(build_and_send(&apply, intent, &checkout, client, builder)).await;
+    match preview.filter(|_| !apply.dry_run) {
+        Some(preview) => preview.finish(client, apply.until, outcome).await,
+        None => outcome,
+    }
+}
+
+async fn build_and_send(
+    apply: &Apply,
+    mut intent: DeployIntent,
+    checkout: &ProjectCheckout,
+    client: &Client,
+    builder: Option<BuilderSearch>,
+) -> CliResult {
     let Some(builder) = builder else {
-        intent.deployer = deployer(client, &checkout).await?;
-        return send_and_wait(&apply, &intent, &checkout, client, print_on_interrupt).await;
+        Box::pin(promotion::link(client, &mut intent)).await?;
+        intent.deployer = deployer(client, checkout).await?;
+        return send_and_wait(apply, &intent, checkout, client, print_on_interrupt).await;
     };
 
     let hint =
         Mutex::new(Some("nothing was applied; run the command again, which reuses what was uploaded".to_owned()));
     let work = async {
-        let decision = gather::decide(client, |facts| plan::builds(&intent, &checkout, facts));
+        let decision = gather::decide(client, |facts| plan::builds(&intent, checkout, facts));
         let (BuildPlan { builds, variables, start }, deployer) =
-            tokio::try_join!(decision, deployer(client, &checkout))?;
+            tokio::try_join!(decision, deployer(client, checkout))?;
         intent.deployer = deployer;
         deploy::print_local_inputs(&variables);
         intent.start = start;
 
         // The review needs the built images. Their push moves no tag, so it changes nothing that runs.
-        let (manifests, _cleanup) = builders::build_and_push(client, scope, &builds, builder, apply.pull).await?;
+        let (manifests, _cleanup) = builders::build_and_push(client, &intent, &builds, builder, apply.pull).await?;
         intent.fixed_images = manifests;
         builds.iter().for_each(|build| intent.note_built_pin(&build.image));
         *lock(&hint) = None;
-        send_and_wait(&apply, &intent, &checkout, client, |notice| *lock(&hint) = Some(notice)).await
+        send_and_wait(apply, &intent, checkout, client, |notice| *lock(&hint) = Some(notice)).await
     };
     // A push handles signals, which from then on end nothing by themselves.
     let outcome = stop_on_signal().run_until_cancelled(work).await;
@@ -255,7 +295,7 @@ async fn send_and_wait(
     };
     on_wait(notice);
 
-    let awaits_tasks = apply.wait || apply.build;
+    let awaits_tasks = apply.wait || intent.builds;
     wait::until_ready(client, &manifests, release, applied.is_unchanged, awaits_tasks, timeout).await?;
     addresses::check(client, &manifests, timeout).await?;
     sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;
@@ -302,7 +342,7 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
         return Err(CliError::new(steps.conflicts.join("\n"))
             .hint(format!("nothing was changed; {prune}delete the old service first")));
     }
-    let transactions = Transactions::of(client, plan).await?;
+    let mut transactions = Transactions::of(client, plan).await?;
     let rolls_back = |it: &ObjectManifest| at(&it.value(), "metadata.annotations")[AUTO_ROLLBACK] == "true";
     if transactions.is_none() && manifests.iter().any(rolls_back) {
         eprintln!(
@@ -316,6 +356,9 @@ async fn send(apply: &Apply, intent: &DeployIntent, plan: &DeployPlan, client: &
         files.print();
         client.obtain_consent(files.possible_replacements()).await?;
     } else {
+        previews::copy_volumes(client, intent, plan, &mut files, apply.timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+        transactions = transactions.map(|transactions| transactions.having_created(&files.created));
+
         // A release moves the tags of its builds itself, so nothing is written ahead of it.
         if let Some(transactions) =
             transactions.as_ref().filter(|_| !intent.built_pins.is_empty() && !files.has_transfers())

@@ -12,7 +12,11 @@ use copepod_api::{
     pulled_images::TagRefresh,
     transactions::{AppliedChange, ApplyResult},
 };
-use copepod_project::{manifest::ObjectManifest, plan::DeployPlan};
+use copepod_project::{
+    checkout::ProjectCheckout,
+    manifest::ObjectManifest,
+    plan::{DeployIntent, DeployPlan},
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -22,7 +26,10 @@ use crate::{
     connection::{Client, ClusterIdentity},
     consent::ConsentMode,
     deploy::{
-        self, ApplyOptions, gather, secret_fields, seed,
+        self, ApplyOptions, gather,
+        image::promotion,
+        previews::PreviewTarget,
+        secret_fields, seed,
         send::{CheckedParts, Transactions, forecast, kinds_of, one_by_one, print_warnings},
     },
     error::{CliResult, ErrorContext, refused},
@@ -43,6 +50,12 @@ pub struct PlanArgs {
     /// Resolve all image tags again and show which images have updates
     #[arg(long, conflicts_with = "drain")]
     pull: bool,
+    /// Use the images that the project's live release runs in this namespace, as `apply --images-from` does
+    #[arg(long, value_name = "NAMESPACE", value_parser = promotion::parse_source, conflicts_with_all = ["drain", "lose"])]
+    images_from: Option<String>,
+    /// Plan for this existing preview of the selected namespace
+    #[arg(long, value_name = "NAME", value_parser = PreviewTarget::parse_name, conflicts_with_all = ["drain", "lose", "images_from"])]
+    preview: Option<String>,
     /// Preview a drain of these nodes, including the effect on each workload and the volumes left behind
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with_all = ["files", "kustomize"])]
     drain: Vec<String>,
@@ -72,13 +85,16 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         return plan_drain(&plan, client, &cluster).await;
     }
     plan.sources.default_to_compose_file()?;
-    let checkout = manifests::read(&plan.sources, client, namespace).await?;
-    let mut intent = plan.options.intent(namespace.unwrap_or(client.namespace()));
+    let (checkout, mut intent) = read_inputs(&plan, client, namespace).await?;
     if plan.pull {
         intent.refresh = TagRefresh::All;
     }
     if !checkout.compose.is_empty() {
         intent.deployer = deploy::deployer(client).await?;
+    }
+    if let Some(source) = &plan.images_from {
+        Box::pin(promotion::choose(client, &mut intent, &checkout, source)).await?;
+        promotion::check(client, &intent).await?.iter().for_each(|line| eprintln!("{line}"));
     }
     let mut planned = gather::decide(client, copepod_project::plan::resumable(&intent, &checkout)).await?;
     planned.repeated_warnings.clear();
@@ -136,6 +152,21 @@ pub async fn run(mut plan: PlanArgs, client: &Client, namespace: Option<&str>) -
         super::apply::ports::announce(client, manifests).await;
     }
     Ok(())
+}
+
+async fn read_inputs(
+    plan: &PlanArgs,
+    client: &Client,
+    namespace: Option<&str>,
+) -> CliResult<(ProjectCheckout, DeployIntent)> {
+    let preview = plan.preview.as_ref().map(|name| PreviewTarget::new(namespace.unwrap_or(client.namespace()), name));
+    let namespace = preview.as_ref().map(|preview| preview.namespace.as_str()).or(namespace);
+
+    let checkout = manifests::read(&plan.sources, client, namespace).await?;
+    if let Some(preview) = &preview {
+        preview.require(client, &checkout).await?;
+    }
+    Ok((checkout, plan.options.intent(namespace.unwrap_or(client.namespace()))))
 }
 
 fn print(

@@ -40,6 +40,11 @@ pub(super) fn exists(project: &Project, name: &str) -> bool {
     project.live(KIND, name).is_some_and(|claim| claim["metadata"]["annotations"][SEEDING_ANNOTATION].is_null())
 }
 
+/// Whether a PVC begins with the data of a preview's parent.
+pub(super) fn is_copied(project: &Project, name: &str) -> bool {
+    project.options.copied_volumes.iter().any(|copied| copied == name)
+}
+
 /// Returns the `seed` directory of a named volume. It may be missing once the PVC exists.
 pub(super) fn seed_directory(project: &mut Project, claim: &str, volume: &YamlNode) -> Checked<Option<PathBuf>> {
     let Some(seed) = volume.get("x-copepod.seed") else {
@@ -51,12 +56,16 @@ pub(super) fn seed_directory(project: &mut Project, claim: &str, volume: &YamlNo
     };
 
     let path = seed.resolve(seed.text()?, project.host)?;
+    if is_copied(project, claim) {
+        return Ok(None);
+    }
+
     let shown = path.display();
     if !exists(project, claim) {
         if project.host.is_file(&path) || matches!(project.host.files(&path), Ok(None)) {
             return Err(seed.message(format!("directory {shown} not found")));
         }
-    } else if !was_seeded(project, claim) && has_files(project, &path) {
+    } else if !was_seeded(project, claim) && project.options.preview_host.is_none() && has_files(project, &path) {
         project.warn(
             seed,
             format!(
@@ -143,6 +152,7 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             kind: if bind.is_mirror { SeedKind::Mirror } else { SeedKind::Writable },
             image: seed_image(bind.extension)?,
             is_new,
+            is_overlay: is_new && !bind.is_mirror && is_copied(project, bind.name),
             is_required: is_new && has_files,
             is_withheld: bind.is_withheld,
             ..ComposeSeed::default()

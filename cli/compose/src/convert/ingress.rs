@@ -4,6 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use copepod_api::{
     json::text_at,
+    previews::{HOST_VARIABLE, PreviewMark},
     rollouts::{MIN_UPTIME, MIN_UPTIME_SECONDS},
     validation::names,
 };
@@ -30,7 +31,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>, open: &mut V
         let check = labels.check_with_host()?;
 
         let items = extension.items("host")?.iter();
-        let addresses = items.map(|item| address(item, check.uses_regex)).collect::<Checked<Vec<_>>>()?;
+        let addresses = items.map(|item| address(project, item, check.uses_regex)).collect::<Checked<Vec<_>>>()?;
         if addresses.is_empty() {
             return Err(extension.message("host or schedule is missing"));
         }
@@ -128,12 +129,20 @@ pub(super) fn share_certificates(project: &mut Project) {
     }
 }
 
-fn address(item: &YamlNode, uses_regex: bool) -> Checked<SiteAddress> {
+fn address(project: &Project, item: &YamlNode, uses_regex: bool) -> Checked<SiteAddress> {
     let text = item.text()?;
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
     let host = host.to_ascii_lowercase();
     names::dns_subdomain(host.strip_prefix("*.").unwrap_or(&host))
         .map_err(|_| item.expected("a host name such as shop.example.org, or shop.example.org/api"))?;
+
+    // The server refuses this too, but only after the build.
+    if let Some(own) = project.options.preview_host
+        && !(PreviewMark { parent: "", host: own, expires_at: None }).has_host(&host)
+    {
+        let fix = format!("write ${{{HOST_VARIABLE}:-{host}}}");
+        return Err(item.message(format!("a preview serves only {own} and NAME-{own}, not {host}; {fix}")));
+    }
 
     // `/admin/*` would match no request, and so leave the path to an unguarded service.
     let is_literal = !path.contains(['*', '?', '#', '(']);

@@ -28,6 +28,8 @@ struct Network<'a> {
     key: &'a str,
     membership: NetworkMembership,
     is_internal: bool,
+    /// It is an external network in the file, but a preview gets its own instead.
+    is_replaced: bool,
 }
 
 impl Network<'_> {
@@ -172,6 +174,10 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
     let own = networks_of(project, service)?;
     let mut peers = Vec::new();
     for network in &own {
+        if network.is_replaced {
+            project.steps.not_in_preview.insert(format!("the external network {}", network.key));
+        }
+
         let label = network.membership.label();
         pod.metadata["labels"][&label] = json!("true");
         peers.push(json!({"podSelector": {"matchLabels": {label.as_str(): "true"}}}));
@@ -209,7 +215,7 @@ fn network<'a>(project: &Project, key: &'a str, at: &YamlNode) -> Checked<Networ
     let definition = match project.definition("networks", key, at) {
         Err(_) if key == "default" => {
             let membership = NetworkMembership { network: project.prefixed(key), origin: NetworkOrigin::Project };
-            return Ok(Network { key, membership, is_internal: false });
+            return Ok(Network { key, membership, is_internal: false, is_replaced: false });
         }
         definition => definition?,
     };
@@ -226,8 +232,12 @@ fn network<'a>(project: &Project, key: &'a str, at: &YamlNode) -> Checked<Networ
     } else {
         NetworkOrigin::Project
     };
-    let membership = NetworkMembership { network: project.name_of(definition)?, origin };
-    Ok(Network { key, membership, is_internal: definition.flag("internal", false)? })
+    let mut membership = NetworkMembership { network: project.name_of(definition)?, origin };
+    let is_replaced = project.options.preview_host.is_some() && membership.origin == NetworkOrigin::External;
+    if project.options.preview_host.is_some() {
+        membership = NetworkMembership { network: project.prefixed(key), origin: NetworkOrigin::Project };
+    }
+    Ok(Network { key, membership, is_internal: definition.flag("internal", false)?, is_replaced })
 }
 
 fn networks_of<'a>(project: &Project, service: &'a YamlNode) -> Checked<Vec<Network<'a>>> {

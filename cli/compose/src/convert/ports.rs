@@ -68,6 +68,11 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
     }
 
     let ports = single_ports(project, service)?;
+    if project.options.preview_host.is_some() && !ports.is_empty() {
+        project.steps.not_in_preview.insert(format!("the published ports of {}", service.key));
+        return Ok(open);
+    }
+
     let running = if ports.is_empty() { Vec::new() } else { running_ports(project) };
     let [mut fixed, mut random, mut host] = [(); 3].map(|()| PortGroup::default());
     for mut port in ports {

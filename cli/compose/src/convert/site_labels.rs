@@ -77,6 +77,11 @@ impl<'a> SiteLabels<'a> {
             }
         }
 
+        // A preview has no `www` name.
+        if project.options.preview_host.is_some() {
+            all.remove(&format!("{PREFIX}from-to-www-redirect"));
+        }
+
         let own = all.iter().filter(|(name, _)| is_for_ingress(name));
         let annotations = own.map(|(name, (value, _))| (name.clone(), value.clone())).collect();
         Ok(SiteLabels { service, all, annotations })

@@ -9,7 +9,10 @@ use std::{
     path::Path,
 };
 
-use copepod_api::compose::{copies::CopyLayout, tracked_files::TrackedFiles};
+use copepod_api::{
+    compose::{copies::CopyLayout, tracked_files::TrackedFiles},
+    previews::HOST_VARIABLE,
+};
 use copepod_compose::{
     ComposeHost, EnvFileUse, ProjectFile, WithheldMount, env_file_entries, env_file_key, read_env_file,
 };
@@ -248,8 +251,11 @@ impl<'a> ProjectHost<'a> {
 impl ComposeHost for ProjectHost<'_> {
     fn variable(&self, name: &str) -> Option<String> {
         self.recording.borrow_mut().used.insert(name.to_owned());
-        let local = self.machine.variable(name);
+        if name == HOST_VARIABLE && self.project.is_preview() {
+            return self.project.preview_host.clone();
+        }
 
+        let local = self.machine.variable(name);
         if let Some(stored) = self.variables.values.get(name) {
             if matches!(self.purpose, HostPurpose::Apply(_)) && local.is_some_and(|local| local != *stored) {
                 self.note_ignored("this shell", IgnoredBecause::StoredValue, name);

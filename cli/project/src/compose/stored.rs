@@ -36,13 +36,17 @@ pub struct StoredProject {
     pub private_ports_refusal: Option<String>,
     /// The cluster has reached `Gate::IsolatedProjects`.
     pub can_isolate: bool,
+    /// The value of `PREVIEW_HOST`, if the namespace is a preview.
+    pub preview_host: Option<String>,
 }
 
 impl StoredProject {
     pub fn read(namespace: &str, name: &str, facts: &ProjectFacts) -> Decided<StoredProject> {
         let mut project =
             StoredProject { namespace: namespace.to_owned(), name: name.to_owned(), ..Default::default() };
+        let preview_host = facts.preview_host(namespace);
         project.history = facts.history(namespace, name)?;
+        project.preview_host = preview_host?;
         project.is_on_copepod = facts.limits.is_some();
         project.keeps_docker_grace_period =
             facts.limits.as_ref().is_some_and(|limits| limits.level < Gate::LongerGracePeriod.level());
@@ -75,6 +79,10 @@ impl StoredProject {
         self.recording = Option::deserialize(&content.source).map_err(reading("the source of a release"))?;
         self.released_variables = StoredVariables::from_objects(&self.name, &content.manifests)?;
         Ok(())
+    }
+
+    pub fn is_preview(&self) -> bool {
+        self.preview_host.is_some()
     }
 
     pub fn live(&self) -> Option<&Release> {

@@ -77,6 +77,7 @@ impl ComposeConverter {
         // Releases are read before objects: if one comes in between, the server refuses what is made of both.
         for project in &checkout.compose {
             let mut project = project.clone();
+            project.is_promoted = intent.promotion.is_some();
             converter.notices.extend(select_project(&mut project, &clues, facts)?);
 
             if project.has_name() {
@@ -156,7 +157,8 @@ impl ComposeConverter {
         }
 
         let unknown = &self.conversion.steps.unknown_images;
-        self.image_volumes = self.images.metadata(&self.intent.namespace, unknown, &self.live, facts)?;
+        let elsewhere = |image: &str| self.intent.promotion.as_ref()?.unlinked(image);
+        self.image_volumes = self.images.metadata(&self.intent.namespace, unknown, &self.live, &elsewhere, facts)?;
         if !self.image_volumes.is_empty() {
             self.conversion = self.convert()?;
         }
@@ -190,6 +192,7 @@ impl ComposeConverter {
             builds: self.intent.builds,
             pruned_set: self.pruned_set.as_deref(),
             live: &self.live,
+            copied_volumes: &self.intent.copied_volumes,
             image_volumes: &self.image_volumes,
             salt: self.salt.as_deref(),
             is_lenient: self.intent.is_for_names_only,
@@ -226,6 +229,7 @@ impl ComposeConverter {
             all.steps.newly_isolated.extend(steps.newly_isolated);
             all.steps.removed_files.extend(steps.removed_files);
             all.steps.left_out.extend(steps.left_out);
+            all.steps.not_in_preview.extend(steps.not_in_preview);
             all.steps.copied_files.extend(steps.copied_files);
         }
         if mistakes.is_empty() { Ok(all) } else { Err(Undecided::Refused(mistakes)) }

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Clone)]
 pub struct DeployStart {
     /// The checkout may move to another commit during the build.
-    pub(super) commit: String,
+    pub commit: String,
     pub(super) commit_time: Option<i64>,
     released_commits: BTreeSet<String>,
 }
@@ -40,6 +40,11 @@ impl DeployStart {
         Ok(Some(DeployStart { commit, commit_time, released_commits }))
     }
 
+    /// Returns whether a release's commit was first released after this command began.
+    pub(super) fn is_followed_by(&self, release: &Release) -> bool {
+        !self.released_commits.contains(&release.spec.commit)
+    }
+
     /// Returns whether a release has a commit that is newer than this command's, or may be and came in between.
     pub(super) fn is_overtaken_by(&self, release: &Release, directory: &Path, facts: &ProjectFacts) -> Decided<bool> {
         let other = &release.spec.commit;
@@ -47,7 +52,7 @@ impl DeployStart {
             return Ok(false);
         }
 
-        let came_in_between = !self.released_commits.contains(other);
+        let came_in_between = self.is_followed_by(release);
         let other_time = commit_time_of(release, facts)?;
         Ok(match other_time.zip(self.commit_time).map(|(other, own)| other.cmp(&own)) {
             Some(Ordering::Less) => false,

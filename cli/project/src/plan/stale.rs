@@ -3,6 +3,8 @@
 //! A checkout without the commit of the live release may never have had them. An amend, a rebase or a squash merge also
 //! loses that commit. The checkout has then been at it, or has a newer shared commit, and may replace the code. If it
 //! also has the release's Compose files in its history, a service that is missing was removed on purpose.
+//!
+//! A preview follows one branch, whose history may be rewritten at will. Only a job that was overtaken is refused there.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +29,12 @@ pub(super) fn revert_hazard(
     let (Some(directory), Some(history)) = (project.directory(), &project.stored.history) else { return Ok(None) };
 
     for release in history.migrating().into_iter().chain(history.live()) {
-        if is_unseen(project, release, facts)? || start.is_overtaken_by(release, directory, facts)? {
+        let is_behind = if project.stored.is_preview() {
+            start.is_followed_by(release) && start.is_overtaken_by(release, directory, facts)?
+        } else {
+            is_unseen(project, release, facts)? || start.is_overtaken_by(release, directory, facts)?
+        };
+        if is_behind {
             let subject = format!("{}/{}", project.stored.namespace, release.spec.project);
             let effect = format!("revert release {}, whose commit this checkout does not contain", release.spec.number);
             let fix = format!("to keep its changes, pull or merge commit {:.8}, and apply again", release.spec.commit);
@@ -44,7 +51,7 @@ pub(super) fn deletion_hazards(
     manifests: &[ObjectManifest],
     facts: &ProjectFacts,
 ) -> Decided<Vec<Hazard>> {
-    let Some(live) = project.stored.live() else { return Ok(Vec::new()) };
+    let Some(live) = project.stored.live().filter(|_| !project.stored.is_preview()) else { return Ok(Vec::new()) };
 
     let is_workload = |kind: &str| ["Deployment", "DaemonSet", "CronJob", "Job"].contains(&kind);
     let service_of = |object: &Value| text(&at(object, "metadata.labels")[SERVICE_LABEL]).to_owned();

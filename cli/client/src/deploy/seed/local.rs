@@ -124,6 +124,12 @@ pub struct LocalTree {
 }
 
 impl LocalTree {
+    /// Leaves out everything but the files that Git tracks, and among those, any database.
+    pub fn keep_code(&mut self) {
+        self.entries.retain(|entry| entry.is_tracked && !entry.is_database);
+        self.unreadable_ignored.clear();
+    }
+
     /// `destination` identifies the cluster and the PVC.
     pub fn read(seed: &ComposeSeed, destination: &str, deployer: &Deployer) -> CliResult<LocalTree> {
         let top = os::canonical(&seed.directory).unwrap_or_else(|_| seed.directory.clone());

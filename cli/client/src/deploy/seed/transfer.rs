@@ -67,7 +67,10 @@ impl<'a> SeedTransfer<'a> {
         let (owned, deployer) = (seed.clone(), deployer.clone());
         let reading =
             copepod_base::task::blocking("local files", move || LocalTree::read(&owned, &destination, &deployer));
-        let tree = with_progress(|| format!("reading {shown}"), reading).await.context(&shown)??;
+        let mut tree = with_progress(|| format!("reading {shown}"), reading).await.context(&shown)??;
+        if seed.is_overlay {
+            tree.keep_code();
+        }
 
         let mut record = SentRecord::default();
         if seed.is_new {
@@ -127,7 +130,7 @@ impl<'a> SeedTransfer<'a> {
         // An empty directory that belongs to somebody else was prepared for the user of an image.
         let owner = self.tree.root.as_ref().and_then(|root| root.owner).map(|(user, _)| user);
         let has_user = self.seed.has_user || owner.is_some_and(|user| user != 0 && Some(user) != os::user_id());
-        let needs_owner = self.seed.is_new && has_user;
+        let needs_owner = self.seed.is_new && !self.seed.is_overlay && has_user;
         let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
         let has_changes = !self.changed.is_empty() || self.n_removed > 0;
         needs_owner || has_uploads || has_changes || self.unreadable_to_send().is_some()
@@ -403,16 +406,21 @@ impl<'a> SeedTransfer<'a> {
         let pruning = kept.into_iter().chain([FileRequest::Prune]).map(|request| (request, None)).collect();
         let mut replies = Vec::new();
         // Without files, only the owner is set, and a container may already be using the volume.
-        if self.has_files() {
+        if self.has_files() && !self.seed.is_overlay {
             pod.exchange(&self.seed.claim, pruning, &mut replies).await?;
         }
 
         let mut writes = Vec::new();
-        writes.extend(self.tree.root.iter().map(|root| self.write(pod, root, Some(root.facts.digest), root.mode)));
+        let root = self.tree.root.as_ref().filter(|_| !self.seed.is_overlay);
+        writes.extend(root.map(|root| self.write(pod, root, Some(root.facts.digest), root.mode)));
         let found = self.inspect(pod, self.changed.iter().map(|entry| &entry.path[..])).await?;
         for (entry, found) in self.changed.iter().zip(found) {
             let replaces = match found {
-                FileReply::Found { digest, mode } if digest == entry.facts.digest && mode == entry.mode => continue,
+                FileReply::Found { digest, mode }
+                    if digest == entry.facts.digest && (mode == entry.mode || self.seed.is_overlay) =>
+                {
+                    continue;
+                }
                 FileReply::Found { digest, .. } => Some(digest),
                 _ => None,
             };

@@ -109,7 +109,8 @@ impl<'a> ProjectBind<'a> {
         self.withheld.is_none() && project.host.is_file(&self.path)
             || [":file", ":file:copy"]
                 .iter()
-                .any(|suffix| project.live("PersistentVolumeClaim", &self.name_with(project, suffix)).is_some())
+                .map(|suffix| self.name_with(project, suffix))
+                .any(|name| project.live("PersistentVolumeClaim", &name).is_some() || claims::is_copied(project, &name))
     }
 
     /// Returns whether this machine has anything at the path besides placeholders.

@@ -104,6 +104,7 @@ impl TeamProject {
 
     fn release(&mut self, input: &ProjectInput) -> Printed {
         let settings = ConversionSettings {
+            copied_volumes: &[],
             builds: self.builds,
             pruned_set: None,
             live: &self.objects,

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use copepod_api::{Timestamp, time::rfc3339};
-use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use crate::flags::moments::{self, TypedTime};
@@ -21,7 +20,7 @@ impl AccessEnd {
         }
 
         let typed = TypedTime::parse(text).map_err(|why| format!("{why}, or never"))?;
-        match in_future(typed, now, &moments::local_zone()) {
+        match moments::in_future(typed, now, &moments::local_zone()) {
             Some(end) if now < end => Ok(AccessEnd::At(end)),
             Some(_) => Err("that is in the past; to end access now, use `copepod user remove`".to_owned()),
             None => Err(moments::invalid_time(text)),
@@ -42,22 +41,6 @@ impl fmt::Display for AccessEnd {
         match self {
             AccessEnd::Never => f.write_str("the user's access has no end date"),
             AccessEnd::At(end) => write!(f, "the user's access ends at {}", rfc3339(*end)),
-        }
-    }
-}
-
-/// Reads a time as an end. A date includes its day, in UTC, and a time of day is the next such time.
-fn in_future(typed: TypedTime, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
-    match typed {
-        TypedTime::Number(_) => None,
-        TypedTime::Duration(duration) => now.checked_add(duration).ok(),
-        TypedTime::Exact(end) => Some(end),
-        TypedTime::Date(date) => Some(date.tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp()),
-        TypedTime::Local(local) => zone.to_timestamp(local).ok(),
-        TypedTime::TimeOfDay(time) => {
-            let now = zone.to_datetime(now);
-            let day = if time > now.time() { now.date() } else { now.date().tomorrow().ok()? };
-            zone.to_timestamp(day.to_datetime(time)).ok()
         }
     }
 }

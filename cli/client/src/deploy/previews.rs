@@ -1,0 +1,169 @@
+//! `--preview`: opens the namespace of a pull request, in which the rest of the command is an ordinary deploy.
+//!
+//! A preview's lifetime counts from the end of the apply. So the first request asks for enough time for a build, and a
+//! second one sets the lifetime that the user has chosen.
+
+mod copies;
+
+use std::time::Duration;
+
+use copepod_api::{
+    Meta, Timestamp,
+    previews::{self, LIFETIME_MAX, OpenedPreview, PASSWORD_KEY, PreviewMark, PreviewRequest, SETTINGS_NAME, VISITOR},
+    time::rfc3339_at,
+    validation::names,
+};
+use copepod_project::checkout::ProjectCheckout;
+use k8s_openapi::api::core::v1::Namespace;
+use serde::Deserialize;
+use serde_json::json;
+
+pub use self::copies::copy_volumes;
+use crate::{
+    connection::Client,
+    error::{CliError, CliResult, ErrorContext, if_found, refused_by_endpoint, unless_forbidden},
+    flags::moments::{self, TypedTime},
+    follow::Wait,
+    output::plain,
+};
+
+/// The shortest lifetime that a preview has during an apply. Common CI systems end a job after this time.
+const APPLY_ALLOWANCE: Duration = Duration::from_secs(6 * 3600);
+
+/// The preview that a command line specifies.
+pub struct PreviewTarget {
+    parent: String,
+    name: String,
+    pub namespace: String,
+}
+
+impl PreviewTarget {
+    pub fn new(parent: &str, name: &str) -> PreviewTarget {
+        PreviewTarget { parent: parent.into(), name: name.into(), namespace: previews::namespace_of(parent, name) }
+    }
+
+    /// The value parser of `--preview`.
+    pub fn parse_name(text: &str) -> Result<String, String> {
+        names::dns_label(text).map(|()| text.to_owned()).map_err(|why| format!("{why}; use a name such as pr-12"))
+    }
+
+    /// Creates the preview, or keeps it from expiring during the apply.
+    pub async fn open(
+        &self,
+        client: &Client,
+        checkout: &ProjectCheckout,
+        until: Option<TypedTime>,
+    ) -> CliResult<OpenedPreview> {
+        copepod_project::previews::check(checkout)?;
+        let lifetime = until.map(|until| checked_lifetime(until, Timestamp::now())).transpose()?;
+
+        let opened = self.request(client, lifetime.map(|lifetime| lifetime.max(APPLY_ALLOWANCE))).await?;
+        if opened.namespace != self.namespace {
+            return Err(CliError::new(format!("the server has opened the namespace {}", plain(&opened.namespace))));
+        }
+        if opened.is_new {
+            println!("created the preview {} of {}", self.namespace, self.parent);
+        }
+        Ok(opened)
+    }
+
+    /// Does the checks of `open` for a command that changes nothing.
+    pub async fn require(&self, client: &Client, checkout: &ProjectCheckout) -> CliResult {
+        copepod_project::previews::check(checkout)?;
+        if self.metadata(client).await?.is_some() {
+            return Ok(());
+        }
+
+        let PreviewTarget { parent, name, .. } = self;
+        let message = format!("{parent} has no preview {name}, so there are no variables and volumes to plan with");
+        Err(CliError::new(message).hint(format!("create it with `copepod -n {parent} apply --preview {name}`")))
+    }
+
+    /// Starts the lifetime after an apply, even after one that has failed, and returns the outcome of the command.
+    pub async fn finish(&self, client: &Client, until: Option<TypedTime>, outcome: CliResult) -> CliResult {
+        if outcome.as_ref().is_err_and(CliError::is_unavailable) {
+            return outcome;
+        }
+
+        let renewed = self.renew(client, until).await;
+        outcome.and(renewed)?;
+
+        let parent = &self.parent;
+        println!(
+            "visitors log in as {VISITOR}, with the {PASSWORD_KEY} in secret/{SETTINGS_NAME} of the namespace {parent}"
+        );
+        match self.metadata(client).await?.as_ref().and_then(|metadata| PreviewMark::of(metadata)?.expires_at) {
+            Some(at) => println!("the preview expires at {}", rfc3339_at(at, &moments::local_zone())),
+            None => println!("the preview has expired"),
+        }
+        Ok(())
+    }
+
+    /// Sets the lifetime. A preview that was deleted during the apply is not created again.
+    async fn renew(&self, client: &Client, until: Option<TypedTime>) -> CliResult {
+        if self.metadata(client).await?.is_none() {
+            return Err(CliError::new(format!("the preview {} was deleted during this apply", self.namespace)));
+        }
+
+        // The time may have passed since it was checked.
+        let lifetime = until.map(|until| lifetime(until, Timestamp::now()).unwrap_or_default());
+        self.request(client, lifetime).await.map(drop)
+    }
+
+    async fn request(&self, client: &Client, lifetime: Option<Duration>) -> CliResult<OpenedPreview> {
+        let path = previews::path(&self.parent, &self.name);
+        let request = json!(PreviewRequest { lifetime_seconds: lifetime.map(|it| it.as_secs().max(1)) });
+        let send =
+            async |server: &Client| server.post(&path, &request).await?.map_err(|status| refused_by_endpoint(&status));
+
+        let response = Wait::new(client, "the preview").request(send).await?;
+        OpenedPreview::deserialize(response).context("failed to read the server's response")
+    }
+
+    /// Returns the metadata of the Namespace, unless this preview does not exist or is being deleted.
+    async fn metadata(&self, client: &Client) -> CliResult<Option<Meta>> {
+        let get = async |server: &Client| if_found(server.api::<Namespace>(None).get(&self.namespace).await?);
+        let response = Wait::new(client, "the preview").request(get).await;
+        let Some(object) = unless_forbidden(response)?.flatten() else { return Ok(None) };
+
+        let metadata = Meta::deserialize(&object["metadata"]).context("failed to read the namespace")?;
+        let is_own = PreviewMark::of(&metadata).is_some_and(|mark| mark.parent == self.parent);
+        Ok((is_own && !metadata.is_terminating()).then_some(metadata))
+    }
+}
+
+/// Returns `None` unless the value of `--until` is in the future.
+fn lifetime(until: TypedTime, now: Timestamp) -> Option<Duration> {
+    let end = moments::in_future(until, now, &moments::local_zone())?;
+    Duration::try_from(end.duration_since(now)).ok().filter(|lifetime| !lifetime.is_zero())
+}
+
+fn checked_lifetime(until: TypedTime, now: Timestamp) -> CliResult<Duration> {
+    lifetime(until, now).filter(|lifetime| *lifetime <= LIFETIME_MAX).ok_or_else(|| {
+        let n_days = LIFETIME_MAX.as_secs() / (24 * 3600);
+        CliError::new(format!("--until must be within the next {n_days} days"))
+            .hint("pass a duration such as 12h or 7d")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preview_ends_within_two_weeks() {
+        let now = "2027-01-01T12:00:00Z".parse().unwrap();
+        for (text, expected) in [
+            ("20s", Some(20)),
+            ("14d", Some(14 * 24 * 3600)),
+            ("2027-01-01T13:00:00Z", Some(3600)),
+            ("14d1s", None),
+            ("0s", None),
+            ("2026-12-31", None),
+            ("3", None),
+        ] {
+            let lifetime = checked_lifetime(TypedTime::parse(text).unwrap(), now);
+            assert_eq!(lifetime.ok().map(|it| it.as_secs()), expected, "{text}");
+        }
+    }
+}
