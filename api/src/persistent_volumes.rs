@@ -37,6 +37,12 @@ pub const QUOTAS_ANNOTATION: &str = "local.copepod.io/quotas";
 /// On a local volume: `true` has its node enforce its size.
 pub const LIMITED_ANNOTATION: &str = "local.copepod.io/limited";
 
+/// The annotation of a local volume that is not filled yet, with the reason why its last copy has failed.
+pub const COPY_ERROR_ANNOTATION: &str = "local.copepod.io/copy-error";
+
+/// The annotation of a preview's volume. Deleting it is no hazard, and its node does not keep the files.
+pub const DISPOSABLE_ANNOTATION: &str = "local.copepod.io/disposable";
+
 /// On a PVC: `true` declares that the replicas of a workload may write to it together. `ReadWriteMany` declares the
 /// same, but access modes cannot be changed.
 pub const SHARED_ANNOTATION: &str = "copepod.io/shared";

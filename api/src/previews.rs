@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use serde::{Deserialize, Serialize};
 
 use crate::{Meta, Timestamp};
@@ -12,7 +13,8 @@ use crate::{Meta, Timestamp};
 /// The annotation with which a namespace allows previews. Its value is the domain of their hosts.
 pub const DOMAIN_ANNOTATION: &str = "copepod.io/previews";
 
-/// The label of a preview's Namespace, with the name of its parent.
+/// The label of a preview's Namespace, with the name of its parent. Servers copy it to the pods, because a node may
+/// learn of a pod before its namespace, and may run it for longer.
 pub const PARENT_LABEL: &str = "copepod.io/preview-of";
 /// The annotations of a preview's Namespace.
 pub const HOST_ANNOTATION: &str = "copepod.io/preview-host";
@@ -32,9 +34,18 @@ pub const VISITOR: &str = "preview";
 /// The variable with a preview's host.
 pub const HOST_VARIABLE: &str = "PREVIEW_HOST";
 
+/// The priority of a preview's pods.
+pub const POD_PRIORITY: i32 = -1_000_000_000;
+
 /// How long a preview lives after an apply.
 pub const DEFAULT_LIFETIME: Duration = Duration::from_secs(3 * 24 * 3600);
 pub const LIFETIME_MAX: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// How many previews a parent may have.
+pub const PREVIEWS_MAX: usize = 5;
+
+/// The condition of a preview's PVC while it waits for the parent's data.
+const COPY_CONDITION: &str = "Copying";
 
 /// What the Namespace object of a preview says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +63,13 @@ impl<'a> PreviewMark<'a> {
             host: namespace.annotations.get(HOST_ANNOTATION).unwrap_or_default(),
             expires_at: namespace.annotations.get(EXPIRY_ANNOTATION).and_then(|at| at.parse().ok()),
         })
+    }
+
+    /// Returns whether a host is `HOST` or `NAME-HOST`. Wildcards are not.
+    pub fn has_host(&self, host: &str) -> bool {
+        let is_name = |name: &str| crate::validation::names::dns_label(name).is_ok();
+        let Some(prefix) = host.strip_suffix(self.host).filter(|_| !self.host.is_empty()) else { return false };
+        prefix.is_empty() || prefix.strip_suffix('-').is_some_and(is_name)
     }
 }
 
@@ -71,6 +89,37 @@ pub struct OpenedPreview {
     pub host: String,
     /// Whether this request has created the namespace.
     pub is_new: bool,
+    /// The parent's PVCs that have data. A PVC of the preview with one of these names begins as a copy.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+}
+
+/// Why a PVC of a preview does not have the parent's data yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CopyState {
+    Running,
+    /// The last attempt has failed for this reason. The cluster tries again.
+    Failed(String),
+}
+
+impl CopyState {
+    /// Returns `None` for a PVC that is bound, and for one that is no copy.
+    pub fn of(claim: &PersistentVolumeClaim) -> Option<CopyState> {
+        let condition = claim.status.as_ref()?.conditions.as_ref()?.iter().find(|it| it.type_ == COPY_CONDITION)?;
+        if condition.status == "True" {
+            return Some(CopyState::Running);
+        }
+        Some(CopyState::Failed(condition.message.clone().unwrap_or_default()))
+    }
+
+    pub fn condition(&self) -> PersistentVolumeClaimCondition {
+        let (status, message) = match self {
+            CopyState::Running => ("True", None),
+            CopyState::Failed(why) => ("False", Some(why.clone())),
+        };
+        let type_ = COPY_CONDITION.to_owned();
+        PersistentVolumeClaimCondition { type_, status: status.to_owned(), message, ..Default::default() }
+    }
 }
 
 pub fn path(parent: &str, name: &str) -> String {

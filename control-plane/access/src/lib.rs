@@ -14,6 +14,7 @@ pub mod node_keys;
 pub mod permissions;
 mod pod_grants;
 mod policy_rule;
+pub mod previews;
 mod rbac_index;
 mod rbac_resources;
 pub mod revocations;

@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{NamespacedName, Object, User};
+use copepod_api::{NamespacedName, Object, User, previews::PreviewMark, resource::NAMESPACES};
 use copepod_store::{CollectionSnapshot, View};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
     AccessRequest, CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, PolicyRule, ROLE_BINDINGS, ROLES,
+    previews::{DERIVED_ROLES, possible_previews, preview_access},
     subject::{BindingSubject, Grantee},
 };
 
@@ -31,6 +32,8 @@ pub struct RbacIndex {
     cluster_bindings: DecodedCollection<Binding>,
     /// By namespace (empty for the whole cluster), then by subject.
     grants: BTreeMap<Arc<str>, BTreeMap<Grantee, Vec<Grant>>>,
+    /// For the marks of previews.
+    namespaces: CollectionSnapshot,
 }
 
 /// One binding, for one of its subjects.
@@ -105,6 +108,7 @@ impl RbacIndex {
             && self.cluster_roles.snapshot.ptr_eq(&view.snapshot(&CLUSTER_ROLES))
             && self.bindings.snapshot.ptr_eq(&view.snapshot(&ROLE_BINDINGS))
             && self.cluster_bindings.snapshot.ptr_eq(&view.snapshot(&CLUSTER_ROLE_BINDINGS))
+            && self.namespaces.ptr_eq(&view.snapshot(&NAMESPACES))
     }
 
     /// The index of another view, usually a later one. Reuses what has not changed.
@@ -115,6 +119,7 @@ impl RbacIndex {
             bindings: DecodedCollection::of(view.snapshot(&ROLE_BINDINGS), &self.bindings),
             cluster_bindings: DecodedCollection::of(view.snapshot(&CLUSTER_ROLE_BINDINGS), &self.cluster_bindings),
             grants: BTreeMap::new(),
+            namespaces: view.snapshot(&NAMESPACES),
         };
         let mut grants: BTreeMap<Arc<str>, BTreeMap<Grantee, Vec<Grant>>> = BTreeMap::new();
         for (name, (_, binding)) in index.cluster_bindings.rows.iter().chain(&index.bindings.rows) {
@@ -144,9 +149,11 @@ impl RbacIndex {
         if user.is_in(MASTERS) {
             return Decision { is_allowed: true, reason: String::new() };
         }
-        let allowing =
-            self.grants_to(user, wish.namespace()).find(|(_, grant)| grant.rules.iter().any(|rule| rule.allows(wish)));
-        match allowing {
+        let in_preview = || {
+            let mut derived = self.derived_rules(user, wish.namespace());
+            derived.find(|(_, rules)| rules.iter().any(|rule| rule.allows(wish))).map(|(grant, _)| grant)
+        };
+        match self.allowing(user, wish).or_else(in_preview) {
             None => Decision { is_allowed: false, reason: String::new() },
             Some((holder, grant)) => Decision { is_allowed: true, reason: grant.reason(&holder) },
         }
@@ -159,7 +166,38 @@ impl RbacIndex {
     /// All rules that apply to a user in a namespace, those of cluster role bindings first. The group `system:masters`
     /// may do everything without a rule, so its members only have the rules that bindings give them.
     pub fn rules(&self, user: &User, namespace: &str) -> Vec<PolicyRule> {
-        self.grants_to(user, namespace).flat_map(|(_, grant)| grant.rules.iter().cloned()).collect()
+        let granted = self.grants_to(user, namespace).flat_map(|(_, grant)| grant.rules.iter());
+        granted.chain(self.derived_rules(user, namespace).flat_map(|(_, rules)| rules)).cloned().collect()
+    }
+
+    /// Whether this namespace does not exist, and would be a preview that the user may view.
+    pub fn is_missing_preview(&self, user: &User, namespace: &str) -> bool {
+        self.namespaces.get(&NamespacedName::new("", namespace)).is_none()
+            && possible_previews(namespace)
+                .any(|(parent, name)| self.allowing(user, &preview_access("get", parent, name)).is_some())
+    }
+
+    fn allowing<'a>(&'a self, user: &'a User, wish: &AccessRequest<'a>) -> Option<(Grantee, &'a Grant)> {
+        self.grants_to(user, wish.namespace()).find(|(_, grant)| grant.rules.iter().any(|rule| rule.allows(wish)))
+    }
+
+    /// Returns the roles that a user has in a preview, each with the grant in the parent that it follows from.
+    fn derived_rules<'a>(
+        &'a self,
+        user: &'a User,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = ((Grantee, &'a Grant), &'a [PolicyRule])> {
+        let mark = self.namespaces.get(&NamespacedName::new("", namespace)).and_then(|it| PreviewMark::of(&it.meta));
+        let preview = mark.and_then(|mark| possible_previews(namespace).find(|(parent, _)| *parent == mark.parent));
+
+        let held = DERIVED_ROLES.into_iter().filter_map(move |(verb, roles)| {
+            let (parent, name) = preview?;
+            Some((self.allowing(user, &preview_access(verb, parent, name))?, roles))
+        });
+        held.flat_map(move |(grant, roles)| {
+            let roles = roles.iter().filter_map(|role| self.cluster_roles.rows.get(&NamespacedName::new("", *role)));
+            roles.filter_map(move |(_, role)| Some((grant.clone(), role.rules.as_deref()?)))
+        })
     }
 
     /// Returns each subject's grants in each namespace, which is empty for the whole cluster.

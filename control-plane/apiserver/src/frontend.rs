@@ -53,6 +53,8 @@ pub struct ApiFrontend {
     pub forecasts: TxnTurns,
     pub reviews: TxnTurns,
     pub project_changes: TxnTurns,
+    /// Held while a preview is opened, because its limits depend on the other previews.
+    pub preview_opening: tokio::sync::Mutex<()>,
     pub log_searches: permits::SearchLimiter,
 }
 
@@ -88,6 +90,7 @@ impl ApiFrontend {
             forecasts: TxnTurns::default(),
             reviews: TxnTurns::default(),
             project_changes: TxnTurns::default(),
+            preview_opening: tokio::sync::Mutex::default(),
             log_searches: permits::SearchLimiter::default(),
         }
     }

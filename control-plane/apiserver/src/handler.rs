@@ -43,7 +43,9 @@ use crate::{
     monitoring::{component_status, health, metrics::RequestLabels},
     nodes::{image_digests, image_volumes, logs, proxy, released_images, resource_metrics, streams},
     objects::{list, node_leases, read, watch, watch_websocket, write},
-    openapi, project_changes, reboots,
+    openapi,
+    previews::{self, PreviewName},
+    project_changes, reboots,
     request_line::RequestLine,
     requests::{
         body, compression, leader_forwarding,
@@ -205,6 +207,7 @@ async fn answer(front: &Arc<ApiFrontend>, request: Request, counted: &mut Reques
         ApiRoute::Upgrade => Box::pin(answer_upgrade(front, request, &user, &authorizer, counted)).await,
         ApiRoute::Reboot => Box::pin(answer_reboot(front, request, &user, &view, counted)).await,
         ApiRoute::ProjectChanges => Box::pin(answer_project(front, request, &user, &view, &query, counted)).await,
+        ApiRoute::Preview(name) => Box::pin(answer_preview(front, request, &user, &view, &name, counted)).await,
         ApiRoute::VolumeBackups(route) => Box::pin(answer_backups(front, request, &user, &view, route, counted)).await,
         ApiRoute::VolumeCommand(route) => Box::pin(answer_volumes(front, request, &user, &view, route, counted)).await,
         ApiRoute::Past(moment, info) => {
@@ -348,6 +351,20 @@ async fn answer_project(
     // The seat is released at once, because the change makes requests that need the same user's seats.
     drop(admit(front, view, &authorizer, user, &access, counted).await?);
     project_changes::answer(front, request, user).await
+}
+
+async fn answer_preview(
+    front: &ApiFrontend,
+    request: Request,
+    user: &User,
+    view: &View,
+    preview: &PreviewName,
+    counted: &mut RequestAccounting,
+) -> StatusResult<Response> {
+    let access = copepod_access::previews::preview_access("create", &preview.parent, &preview.name);
+    let authorizer = front.access.at(view);
+    let _seat = admit(front, view, &authorizer, user, &access, counted).await?;
+    previews::answer(front, request, user, preview).await
 }
 
 async fn answer_backups(

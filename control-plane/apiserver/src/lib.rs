@@ -24,6 +24,7 @@ mod monitoring;
 mod nodes;
 mod objects;
 mod openapi;
+mod previews;
 mod project_changes;
 mod reboots;
 mod request_line;

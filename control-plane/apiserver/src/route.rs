@@ -6,6 +6,7 @@ use copepod_registry::Catalog;
 use crate::{
     monitoring::{component_status, health::HealthEndpoint},
     nodes::resource_metrics,
+    previews::PreviewName,
     requests::request_info::{RequestInfo, path_segments, percent_decode},
     reviews::{self, Review},
     transactions::{TxnEndpoint, diagnostics::DiagnosticsEndpoint},
@@ -56,6 +57,7 @@ pub enum ApiRoute {
     Upgrade,
     Reboot,
     ProjectChanges,
+    Preview(PreviewName),
     Acme(AcmeRoute),
     VolumeBackups(VolumeBackupRoute),
     VolumeCommand(VolumeCommandRoute),
@@ -155,6 +157,9 @@ fn own_route(catalog: &Catalog, path: &[&str]) -> StatusResult<ApiRoute> {
         ["acme"] => return Ok(ApiRoute::Acme(AcmeRoute::Setting)),
         ["site"] => return Ok(ApiRoute::Acme(AcmeRoute::Site)),
         ["project-changes"] => return Ok(ApiRoute::ProjectChanges),
+        ["namespaces", parent, "previews", name] => {
+            return Ok(ApiRoute::Preview(PreviewName { parent: (*parent).to_owned(), name: (*name).to_owned() }));
+        }
         ["reboot"] => return Ok(ApiRoute::Reboot),
         ["upgrade"] => return Ok(ApiRoute::Upgrade),
         ["volume-backups"] => return Ok(ApiRoute::VolumeBackups(VolumeBackupRoute::List)),

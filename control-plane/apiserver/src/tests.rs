@@ -21,6 +21,7 @@ mod memory;
 mod other_user;
 mod parameters;
 mod permissions;
+mod previews;
 mod probes;
 mod properties;
 mod resource_metrics;

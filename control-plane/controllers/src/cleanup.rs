@@ -5,5 +5,6 @@ pub mod crd_finalizer;
 pub mod event_ttl;
 pub mod garbage_collector;
 pub mod namespace;
+pub mod previews;
 pub mod release_parts;
 pub mod stop_order;

@@ -134,6 +134,7 @@ pub const ALL: &[Controller] = &[
     nodes::image_tags::CONTROLLER,
     cleanup::garbage_collector::CONTROLLER,
     cleanup::namespace::CONTROLLER,
+    cleanup::previews::CONTROLLER,
     cleanup::release_parts::CONTROLLER,
     cleanup::stop_order::CONTROLLER,
     policy::disruption::CONTROLLER,

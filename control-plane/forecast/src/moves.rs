@@ -166,7 +166,7 @@ impl VolumeGroup {
                 return Some(format!(
                     "PVC {claim} was deleted, and its files go when its pods end; `copepod volume adopt {handle}` keeps it"
                 ));
-            } else if copies.iter().any(|copy| copy.source.as_deref() == Some(handle)) {
+            } else if copies.iter().any(|copy| copy.holds(handle)) {
                 "is the source of an unfinished clone or snapshot"
             } else {
                 return None;

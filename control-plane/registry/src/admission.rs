@@ -25,6 +25,8 @@ mod mirror_pods;
 mod network_limits;
 mod pod_resize;
 pub(crate) mod pod_security;
+mod preview_volumes;
+mod previews;
 mod priority;
 mod rebalancing_moves;
 mod rehearsal;
@@ -98,6 +100,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     image_pins,
     late_pins,
     rollout_annotations,
+    previews,
     served_routes,
     gateway_settings,
     storage_object_in_use_protection,
@@ -111,6 +114,7 @@ const PLUGINS: &[(&str, AdmissionPlugin)] = named![
     autoscaler_limits,
     second_writers,
     deleted_claims,
+    preview_volumes,
     generated_objects,
     cluster_level,
     acme_setting,

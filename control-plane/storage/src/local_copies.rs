@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{Backoff, Key, Timestamp, resource::PERSISTENT_VOLUMES};
-use copepod_archive::{NodeGreeting, VolumeOperation, VolumePlace, VolumeTransfer};
+use copepod_api::{Backoff, Key, Timestamp, persistent_volumes::COPY_ERROR_ANNOTATION, resource::PERSISTENT_VOLUMES};
+use copepod_archive::{DirectoryCopy, NodeGreeting, VolumeOperation, VolumePlace, VolumeTransfer};
 use copepod_controllers::storage::local::{
     snapshots::{SNAPSHOT_CONTENTS, SNAPSHOTS},
     tasks::LocalTask,
@@ -57,23 +57,29 @@ impl CopyQueue {
 /// Runs until dropped.
 pub fn run(backups: Arc<ClusterBackups>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeSet::<Key>::new());
+        let mut under_way = FuturesUnordered::<BoxFuture<'_, Vec<Key>>>::new();
+        let mut busy = BTreeSet::<Key>::new();
         let (mut queue, mut backoffs) = (CopyQueue::default(), BTreeMap::<String, Duration>::new());
         loop {
             let view = backups.store.view();
             let [mut volumes, mut contents, mut snapshots] = [PERSISTENT_VOLUMES, SNAPSHOT_CONTENTS, SNAPSHOTS]
                 .map(|resource| backups.store.watch(Some(resource), view.revision()));
-            let tasks = LocalTask::all(&view);
-            let ids: BTreeSet<String> = tasks.iter().map(id_of).collect();
+            let groups = LocalTask::groups(&view);
+            let ids: BTreeSet<String> = groups.iter().map(|group| id_of(&group[0])).collect();
             backoffs.retain(|id, _| ids.contains(id));
-            for task in tasks.into_iter().filter(|task| busy.insert(task.object.key.clone())) {
-                let backoff = backoffs.entry(id_of(&task)).and_modify(|it| *it = BACKOFF.after(*it));
-                let (backoff, turn) = (*backoff.or_insert(BACKOFF.first), queue.turn(&namespace_of(&task)));
-                under_way.push(carry_out(backups.clone(), turn, task, backoff));
+            for group in groups {
+                if group.iter().any(|task| busy.contains(&task.object.key)) {
+                    continue;
+                }
+                busy.extend(group.iter().map(|task| task.object.key.clone()));
+
+                let backoff = backoffs.entry(id_of(&group[0])).and_modify(|it| *it = BACKOFF.after(*it));
+                let (backoff, turn) = (*backoff.or_insert(BACKOFF.first), queue.turn(group[0].namespace()));
+                under_way.push(Box::pin(carry_out(backups.clone(), turn, group, backoff)));
             }
             drop(view);
             tokio::select! {
-                Some(key) = under_way.next(), if !under_way.is_empty() => drop(busy.take(&key)),
+                Some(keys) = under_way.next(), if !under_way.is_empty() => busy.retain(|key| !keys.contains(key)),
                 _ = volumes.next() => (),
                 _ = contents.next() => (),
                 _ = snapshots.next() => (),
@@ -87,42 +93,55 @@ fn id_of(task: &LocalTask) -> String {
     format!("{} {}", task.object.meta.uid, task.source.is_some())
 }
 
-/// That of the claim or the VolumeSnapshot that the task is for.
-fn namespace_of(task: &LocalTask) -> String {
-    let owner = if task.makes_volume() { "claimRef" } else { "volumeSnapshotRef" };
-    task.object.value()["spec"][owner]["namespace"].as_str().unwrap_or_default().to_owned()
-}
-
-async fn carry_out(backups: Arc<ClusterBackups>, turn: impl Future, task: LocalTask, backoff: Duration) -> Key {
+/// Does a group of tasks, which is not empty, and returns their keys.
+async fn carry_out(
+    backups: Arc<ClusterBackups>,
+    turn: impl Future,
+    group: Vec<LocalTask>,
+    backoff: Duration,
+) -> Vec<Key> {
+    let (task, others) = (&group[0], &group[1..]);
+    let key = &task.object.key;
     let turn = turn.await;
-    let asked = copepod_base::task::contain_async("volume copy", &task.object.key, ask_node(&backups, &task)).await;
-    let failure = match asked {
+    let failure = match copepod_base::task::contain_async("volume copy", key, ask_node(&backups, task, others)).await {
         Ok(answer) => answer.err().map(|error| error.to_string()),
         Err(_) => Some("the leader panicked on this copy; its log has the details".to_owned()),
     };
     drop(turn);
-    let is_recorded = match task.finish(&backups.store.view(), failure.as_deref(), Timestamp::now()) {
-        Some(request) => backups.store.submit(vec![request]).await.is_ok(),
-        None => true,
+
+    let requests: Vec<_> = {
+        let view = backups.store.view();
+        group.iter().filter_map(|task| task.finish(&view, failure.as_deref(), Timestamp::now())).collect()
     };
+    let is_recorded = requests.is_empty() || backups.store.submit(requests).await.is_ok();
     if failure.is_some() || !is_recorded {
-        // The object's deletion ends the wait, since its files are to be removed.
-        let (until, key) = (Instant::now() + backoff, &task.object.key);
-        let is_live = || backups.store.view().object(key).is_some_and(|object| !object.meta.is_terminating());
+        // The object's deletion ends the wait, since its files are to be removed. So does a request for a new attempt,
+        // which removes the error of a volume.
+        let until = Instant::now() + backoff;
         let was_live = !task.object.meta.is_terminating();
+        let is_unchanged = || {
+            let view = backups.store.view();
+            let live = view.object(key).filter(|object| !object.meta.is_terminating());
+            let is_retried = live.is_some_and(|it| !it.meta.annotations.contains_key(COPY_ERROR_ANNOTATION));
+            live.is_some() == was_live && !(task.makes_volume() && is_recorded && is_retried)
+        };
         tokio::time::sleep(BACKOFF.first).await;
-        while Instant::now() < until && is_live() == was_live {
+        while Instant::now() < until && is_unchanged() {
             tokio::time::sleep(BACKOFF.first).await;
         }
     }
-    task.object.key.clone()
+    group.iter().map(|task| task.object.key.clone()).collect()
 }
 
-async fn ask_node(backups: &ClusterBackups, task: &LocalTask) -> io::Result<()> {
+async fn ask_node(backups: &ClusterBackups, task: &LocalTask, others: &[LocalTask]) -> io::Result<()> {
     let (namespace, claim) =
         task.claim.as_ref().map(|key| (key.namespace().to_owned(), key.name().to_owned())).unwrap_or_default();
+    let others = others.iter().filter_map(|other| {
+        let claim = other.claim.as_ref()?.name().to_owned();
+        Some(DirectoryCopy { claim, from: other.source.clone()?, to: other.handle.clone() })
+    });
     let operation = match task.source.clone() {
-        Some(from) => VolumeOperation::Copy { from, is_volume: task.makes_volume() },
+        Some(from) => VolumeOperation::Copy { from, is_volume: task.makes_volume(), others: others.collect() },
         None => VolumeOperation::Remove,
     };
     let place = VolumePlace::Local { handle: task.handle.clone() };

@@ -19,6 +19,7 @@ mod log_progress;
 pub mod object_packer;
 mod orphans;
 mod pod_counts;
+pub mod previews;
 pub mod resume_point;
 mod service_index;
 pub mod view;

@@ -366,6 +366,10 @@ impl CollectionSnapshot {
         self.objects.ptr_eq(&other.objects)
     }
 
+    pub fn get(&self, name: &NamespacedName) -> Option<&Arc<Object>> {
+        self.objects.get(name)
+    }
+
     /// The objects, ordered by namespace and name.
     pub fn objects(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.objects.values()

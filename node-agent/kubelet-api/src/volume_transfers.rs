@@ -171,12 +171,16 @@ fn carry_out(
         VolumeOperation::Remove => {
             return storage.delete(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }
-        VolumeOperation::Copy { from, is_volume } => {
-            if storage.is_restoring(&request.namespace, &request.claim) {
+        VolumeOperation::Copy { from, is_volume, others } => {
+            let mut claims = vec![request.claim.as_str()];
+            claims.extend(others.iter().map(|copy| copy.claim.as_str()));
+            if claims.iter().any(|claim| storage.is_restoring(&request.namespace, claim)) {
                 return Err(io::Error::other("a restore is writing to the source volume"));
             }
-            let cgroups = || cgroups_of(transfers, &users_of(transfers, &request.namespace, &[&request.claim]));
-            storage.copy((from, handle.unwrap_or_default()), *is_volume, &cgroups, check)?;
+            let cgroups = || cgroups_of(transfers, &users_of(transfers, &request.namespace, &claims));
+            let mut pairs = vec![(from.as_str(), handle.unwrap_or_default())];
+            pairs.extend(others.iter().map(|copy| (copy.from.as_str(), copy.to.as_str())));
+            storage.copy(&pairs, *is_volume, &cgroups, check)?;
             return link.send_document(&greeting);
         }
         VolumeOperation::Save { deduplicates, hook_millis, .. } => {

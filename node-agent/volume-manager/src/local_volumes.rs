@@ -28,7 +28,7 @@ use std::{
 };
 
 use copepod_api::{
-    persistent_volumes::{self, LIMITED_ANNOTATION},
+    persistent_volumes::{self, DISPOSABLE_ANNOTATION, LIMITED_ANNOTATION},
     pod::obstacles::VolumeFailureKind,
     volume_copies::{CopyClaim, CopyRole, VolumeRecord},
     volume_state::{Annotated, ClaimMarks, RestoreHold, VolumeMarks},
@@ -141,17 +141,29 @@ impl LocalVolumes {
 
     /// Makes a directory, which gets its name when `fill` is done with it.
     fn create_with(&self, name: &str, is_volume: bool, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-        let (path, staging) = (self.path(name)?, self.staging(name));
-        self.remove_files(name)?;
+        self.create_all_with(&[name], is_volume, |directories| fill(&directories[0]))
+    }
+
+    /// Makes several directories. None gets its name before `fill` is done with all of them.
+    fn create_all_with(
+        &self,
+        names: &[&str],
+        is_volume: bool,
+        fill: impl FnOnce(&[PathBuf]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        names.iter().try_for_each(|name| self.remove_files(name))?;
+        let directories = Vec::from_iter(names.iter().map(|name| self.staging(name)));
         let create = || {
-            fs::create_dir_all(&staging)?;
-            if is_volume && quota::is_enforced(&self.dir) {
-                quota::assign(&self.dir, name, &staging, rand::random)?;
+            for (name, staging) in names.iter().zip(&directories) {
+                fs::create_dir_all(staging)?;
+                if is_volume && quota::is_enforced(&self.dir) {
+                    quota::assign(&self.dir, name, staging, rand::random)?;
+                }
             }
-            fill(&staging)?;
-            fs::rename(&staging, path)
+            fill(&directories)?;
+            names.iter().zip(&directories).try_for_each(|(name, staging)| fs::rename(staging, self.path(name)?))
         };
-        create().inspect_err(|_| drop(self.remove_files(name)))?;
+        create().inspect_err(|_| names.iter().for_each(|name| drop(self.remove_files(name))))?;
         File::open(&self.dir)?.sync_all()
     }
 
@@ -316,10 +328,12 @@ impl LocalVolumes {
         let storage = self.clone();
         task::blocking("local volume", move || {
             let claim = CopyClaim::of_volume(&volume);
+            let is_disposable = volume.annotation(DISPOSABLE_ANNOTATION).is_some();
             let name = volume.metadata.name.unwrap_or_default();
             let source = volume.spec.and_then(|spec| spec.csi).map(|source| source.volume_handle).unwrap_or_default();
             let Some(path) = copepod_volumes::own_volume(&storage.dir, &source) else { return };
-            match storage.release(&source, claim) {
+            let released = if is_disposable { storage.delete(&source) } else { storage.release(&source, claim) };
+            match released {
                 Err(error) => {
                     tracing::warn!(volume = name, path = %path.display(), %error, "failed to delete the files of a volume; the PV stays Terminating");
                 }

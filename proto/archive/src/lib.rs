@@ -52,12 +52,12 @@ pub use record::{
 pub use room::{CopyDisk, FREE_SPACE_ADVICE, RoomClaim, space_difference, space_sum};
 pub use sender::KnownIds;
 pub use sizes::{has_reflinks, space_freed_by, space_of_record};
-pub use snapshot::{TreeSnapshot, is_block, placement_id};
+pub use snapshot::{LastPassReads, TreeSnapshot, is_block, placement_id};
 pub use staging::{ScratchDirectory, StagingDirectory, StagingLimit};
 pub use transfer::{
-    CompanionVolume, HostPathFiles, HostPathState, NodeGreeting, NodeRoom, RestoreGreeting, RestoreOptions,
-    RoundRequest, SaveGreeting, SaveTimes, VolumeOperation, VolumePlace, VolumeTransfer, check_overwrite, read_known,
-    receive_tree, send_tree,
+    CompanionVolume, DirectoryCopy, HostPathFiles, HostPathState, NodeGreeting, NodeRoom, RestoreGreeting,
+    RestoreOptions, RoundRequest, SaveGreeting, SaveTimes, VolumeOperation, VolumePlace, VolumeTransfer,
+    check_overwrite, read_known, receive_tree, send_tree,
 };
 pub use verifier::{RecordSource, RecordVerifier, VerifiedRecord};
 pub use version::{has_files, tree_version};

@@ -53,6 +53,14 @@ pub struct CompanionVolume {
     pub place: VolumePlace,
 }
 
+/// A copy of the directory of a claim in the transfer's namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryCopy {
+    pub claim: String,
+    pub from: String,
+    pub to: String,
+}
+
 /// A `NodeGreeting` at the start of a save.
 #[derive(Serialize, Deserialize)]
 pub struct SaveGreeting {
@@ -192,6 +200,9 @@ pub enum VolumeOperation {
     Copy {
         from: String,
         is_volume: bool,
+        /// Further copies of the same moment. Only previews have them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        others: Vec<DirectoryCopy>,
     },
     /// Removes a local directory, and greets when it is done.
     Remove,

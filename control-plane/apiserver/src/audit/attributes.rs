@@ -73,6 +73,7 @@ pub fn event_of(request: &Request) -> AuditEvent {
 fn object_of(segments: &[&str]) -> Option<AuditObjectRef> {
     let (group, version, rest) = match segments {
         ["copepod", "v1", "at" | "deleted-since", _, rest @ ..] => return object_of(rest),
+        ["copepod", "v1", rest @ ..] if matches!(rest, ["namespaces", _, "previews", _]) => ("copepod.io", "v1", rest),
         ["api", version, rest @ ..] => ("", *version, rest),
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return None,

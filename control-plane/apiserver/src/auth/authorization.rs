@@ -56,7 +56,20 @@ impl Authorizer {
         if user.is_in(SERVERS_GROUP) || as_node() {
             return Decision { is_allowed: true, reason: String::new() };
         }
-        self.index.decide(user, access)
+
+        let mut decision = self.index.decide(user, access);
+        if !decision.is_allowed && ["get", "list", "watch"].contains(&access.verb()) {
+            decision.is_allowed = self.is_for_missing_preview(user, access);
+        }
+        decision
+    }
+
+    /// Whether a request is for the Namespace of one of the user's previews that does not exist. The user may learn
+    /// that, or a CI job could neither wait for a deletion nor repeat it.
+    fn is_for_missing_preview(&self, user: &User, access: &AccessRequest<'_>) -> bool {
+        let AccessRequest::Object(object) = access else { return false };
+        (object.group, object.resource, object.subresource) == ("", "namespaces", "")
+            && self.index.is_missing_preview(user, object.name)
     }
 
     /// All rules that roles grant a user in a namespace.
@@ -77,6 +90,10 @@ impl Authorizer {
         }
         let why = access.refusal(&user.name);
         let refusal = match access {
+            // It is not allowed, because an ordinary namespace could get this name before the deletion is committed.
+            AccessRequest::Object(object) if object.verb == "delete" && self.is_for_missing_preview(user, access) => {
+                return Err(Status::not_found(&resource::NAMESPACES, object.name));
+            }
             AccessRequest::Path { .. } => Status::new(403, "Forbidden", format!("forbidden: {why}")),
             AccessRequest::Object(access) => {
                 Status::forbidden(&Resource::new(access.group, access.resource), access.name, why)
@@ -105,6 +122,7 @@ pub fn attributes<'a>(info: &'a RequestInfo, verb: &'a str, query: &'a Query) ->
         subresource: &info.subresource,
         // A namespace counts as inside itself, so a role within it can grant reading it.
         namespace: match info.entry.kind.resource() == resource::NAMESPACES {
+            true if is_collection => selected("metadata.name"),
             true => &info.name,
             false => &info.namespace,
         },

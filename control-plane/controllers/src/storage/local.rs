@@ -9,6 +9,7 @@
 pub mod clones;
 pub mod created;
 pub(super) mod deletions;
+pub(super) mod previews;
 pub mod size_limit;
 pub mod snapshots;
 pub mod tasks;
@@ -21,7 +22,8 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes::{
-        self, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION, QUOTAS_ANNOTATION,
+        self, DISPOSABLE_ANNOTATION, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION,
+        QUOTAS_ANNOTATION,
     },
     resource::NODES,
     volume_state::VolumeEdit,
@@ -68,6 +70,11 @@ pub(super) fn new_volume(
     if let Some(source) = source {
         set_field(&mut annotations, [clones::SOURCE_ANNOTATION], json!(source));
     }
+    let mut reclaim_policy = class.reclaim_policy.as_deref().unwrap_or("Delete");
+    if view.preview(key.namespace()).is_some() {
+        set_field(&mut annotations, [DISPOSABLE_ANNOTATION], json!("true"));
+        reclaim_policy = "Delete";
+    }
     let mut object = json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": name, "finalizers": [FILES_FINALIZER], "annotations": annotations},
@@ -80,7 +87,7 @@ pub(super) fn new_volume(
             },
             "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": name}, "mountOptions": class.mount_options,
             "nodeAffinity": persistent_volumes::affinity_to(node),
-            "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
+            "persistentVolumeReclaimPolicy": reclaim_policy,
             "storageClassName": class.key().name(), "volumeMode": "Filesystem",
         },
     });

@@ -15,6 +15,7 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes,
+    previews::CopyState,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -40,6 +41,12 @@ fn all(view: &View) -> Vec<Key> {
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let mut woken = wakes_in_namespace(view, event);
+    woken.extend(local::previews::wakes(view, event));
+    woken
+}
+
+fn wakes_in_namespace(view: &View, event: &WatchEvent) -> Vec<Key> {
     let object = &event.object;
     if object.key.resource == PERSISTENT_VOLUME_CLAIMS {
         return [vec![object.key.clone()], clones::wakes(view, event)].concat();
@@ -103,11 +110,20 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         }
         return plan;
     }
+    let mut copy = None;
+    let mut progress = || {
+        let of_parent = local::previews::progress(view, &claim);
+        copy = of_parent.as_ref().map(|progress| match progress {
+            CloneProgress::Failed(why) => CopyState::Failed(why.clone()),
+            _ => CopyState::Running,
+        });
+        of_parent.or_else(|| clones::progress(view, &claim))
+    };
     let found = match claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty()) {
         Some(name) => named(view, &claim, name),
-        None => match clones::progress(view, &claim) {
-            Some(CloneProgress::Create(volume)) => {
-                plan.push(*volume);
+        None => match progress() {
+            Some(CloneProgress::Write(requests)) => {
+                plan.requests = requests;
                 return plan;
             }
             Some(CloneProgress::Copying(why)) => Err(pending(EXTERNAL_PROVISIONING, why)),
@@ -135,10 +151,13 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
             plan.push(requests::patch(&user, claim.object(), json!({"metadata": {"annotations": annotations}})));
         }
         Err(PendingReason { phase, reason, message }) => {
-            let status = PersistentVolumeClaimStatus {
+            let mut status = PersistentVolumeClaimStatus {
                 phase: Some(phase.to_owned()),
                 ..claim.status.clone().unwrap_or_default()
             };
+            if CopyState::of(&claim) != copy {
+                status.conditions = copy.map(|state| vec![state.condition()]);
+            }
             if claim.status.as_ref() != Some(&status) {
                 plan.push(requests::update_status(&user, &claim, &status));
             }
@@ -220,6 +239,9 @@ fn bound(user: &User, claim: &TypedObject<PersistentVolumeClaim>, volume: &str, 
     let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}, "spec": {"volumeName": volume}});
     let named = requests::patch(user, claim.object(), patch);
     let mut status = json!({"phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"]});
+    if CopyState::of(claim).is_some() {
+        set_field(&mut status, ["conditions"], Value::Null);
+    }
     if let Some(class) = spec.get("volumeAttributesClassName") {
         set_field(&mut status, ["currentVolumeAttributesClassName"], class.clone());
     }

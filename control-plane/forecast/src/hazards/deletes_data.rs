@@ -69,7 +69,13 @@ fn find_within(review: &WriteReview, steps_max: usize) -> Vec<Hazard> {
         let Some(claim) = persistent_volumes::claim_of_volume(&volume) else { continue };
         let becomes_lost = !is_lost(before, &volume) && settled.iter().chain([after]).any(|it| is_lost(it, &volume));
         let is_ephemeral = before.object(&claim).is_some_and(|claim| is_owned_by_pod(claim));
-        if !becomes_lost || is_ephemeral || operands.contains(&claim) || operands.contains(volume.key()) {
+        let is_disposable = volume.meta().annotations.contains_key(persistent_volumes::DISPOSABLE_ANNOTATION);
+        if !becomes_lost
+            || is_ephemeral
+            || is_disposable
+            || operands.contains(&claim)
+            || operands.contains(volume.key())
+        {
             continue;
         }
 

@@ -18,7 +18,7 @@ use copepod_api::{
     resource::{JOBS, PERSISTENT_VOLUME_CLAIMS},
     template_pins::running_image,
 };
-use copepod_store::View;
+use copepod_store::{View, previews::parent_claim};
 use serde_json::{Value, json};
 
 use super::{TaggedContainer, stored_container};
@@ -39,7 +39,13 @@ pub(crate) struct RecordedPins<'a> {
 
 impl<'a> RecordedPins<'a> {
     pub fn of<'m>(view: &'a View, namespace: &str, workloads: impl IntoIterator<Item = &'m Value>) -> RecordedPins<'a> {
-        RecordedPins { claims: mounted_claims(view, namespace, workloads) }
+        let workloads = Vec::from_iter(workloads);
+        let mut claims = mounted_claims(view, namespace, workloads.iter().copied());
+
+        // A preview opens a copy of its parent's data, so it needs the versions that have written it.
+        let mounted = workloads.into_iter().flat_map(names);
+        claims.extend(mounted.filter_map(|name| parent_claim(view, namespace, &name)).map(|claim| &**claim));
+        RecordedPins { claims }
     }
 
     /// Returns the digest that a container's workload last ran for its tag or, if it has no entry for that tag, the
@@ -138,4 +144,41 @@ fn mounted_claims<'a, 'm>(
     let names: BTreeSet<String> = workloads.into_iter().flat_map(names).collect();
     let claims = names.into_iter().filter_map(|name| view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name)));
     claims.map(|claim| &**claim).filter(|claim| !claim.meta.is_terminating()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        EncodedObject, Revision, Timestamp,
+        previews::PARENT_LABEL,
+        resource::{DEPLOYMENTS, NAMESPACES},
+    };
+
+    use super::*;
+    use crate::pins::tagged_containers;
+
+    #[test]
+    fn a_preview_runs_the_version_that_has_written_its_parents_data() {
+        let digest = format!("sha256:{}", "6".repeat(64));
+        let record = format!("db={}", pulled_images::pinned("postgres:latest", &digest).unwrap());
+        let objects = [
+            (Key::new(NAMESPACES, "", "staging-pr-1"), json!({"labels": {PARENT_LABEL: "staging"}})),
+            (Key::new(PERSISTENT_VOLUME_CLAIMS, "staging", "data"), json!({"annotations": {RECORD: record}})),
+        ];
+        let objects = objects.map(|(key, metadata)| {
+            Object::store(key, &EncodedObject::encode(&json!({"metadata": metadata})), Revision(1)).unwrap()
+        });
+        let view = View::restore(Revision(1), Timestamp::UNIX_EPOCH, objects);
+
+        let pod = json!({
+            "containers": [{"name": "db", "image": "postgres:latest"}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        });
+        let workload = json!({"kind": "Deployment", "metadata": {"name": "db"}, "spec": {"template": {"spec": pod}}});
+        let recorded = |namespace: &str| {
+            let containers = tagged_containers(&view, &Key::new(DEPLOYMENTS, namespace, "db"), &workload);
+            RecordedPins::of(&view, namespace, [&workload]).digest_of(&view, &containers[0])
+        };
+        assert_eq!([recorded("staging-pr-1"), recorded("staging-other")], [Some(digest), None]);
+    }
 }

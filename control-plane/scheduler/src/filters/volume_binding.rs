@@ -15,7 +15,7 @@ use copepod_api::{
     persistent_volumes,
     volume_state::{ClaimMarks, VolumeMarks},
 };
-use copepod_store::View;
+use copepod_store::{View, previews::data_to_copy};
 
 use super::Filter;
 use crate::{filters::FilterContext, fit_error::FilterReason, nodes::table::NodeTable, pods::shape::PodShape};
@@ -122,6 +122,9 @@ impl VolumeBindingState {
                 None if !is_pending => Err(format!("persistentvolumeclaim \"{name}\" has lost its volume")),
                 _ => Err(format!("{UNBOUND}: \"{name}\" is not bound to its requested volume \"{named}\"")),
             };
+        }
+        if data_to_copy(view, &shape.namespace, name).is_some() {
+            return Err(format!("{UNBOUND}: \"{name}\" is waiting for the copy of its data"));
         }
         let class = spec.storage_class_name.filter(|class| !class.is_empty());
         let class = class.and_then(|class| view.get::<StorageClass>("", &class)).ok_or(UNBOUND)?;

@@ -2,11 +2,13 @@
 
 use std::{
     io,
-    path::Path,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
-use copepod_archive::{KnownIds, ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot};
+use copepod_archive::{
+    DiskSpace, KnownIds, ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot, space_of_tree,
+};
 use copepod_base::lock;
 
 use super::{LocalVolumes, capture::approach};
@@ -22,64 +24,99 @@ pub(super) struct CopyRefusal {
 }
 
 impl LocalVolumes {
-    /// Copies the directory `from` to `to`, unless that is there. `users` gives the cgroups of the pods that use the
-    /// source. With `is_volume`, the copy is one whose size may be limited.
+    /// Copies the first directory of each pair to the second, unless that is there. All copies show the same moment.
+    /// `users` gives the cgroups of the pods that use the sources. With `is_volume`, the size of a copy may be limited.
     pub fn copy(
         &self,
-        (from, to): (&str, &str),
+        pairs: &[(&str, &str)],
         is_volume: bool,
         users: &dyn Fn() -> Vec<String>,
         check: ProgressCheck<'_>,
     ) -> io::Result<()> {
-        let _busy = self.occupy(&[from, to]);
-        if self.path(to)?.exists() {
-            return Ok(());
+        let _busy = self.occupy(&Vec::from_iter(pairs.iter().flat_map(|(from, to)| [*from, *to])));
+        let mut sources = Vec::new();
+        let mut targets = Vec::new();
+        for (from, to) in pairs {
+            if !self.path(to)?.exists() {
+                sources.push(self.existing(from)?);
+                targets.push(*to);
+            }
         }
-        let (source, cgroups) = (self.existing(from)?, users());
+        let Some(&first) = targets.first() else { return Ok(()) };
+
+        let cgroups = users();
         let stands = |refusal: &&CopyRefusal| refusal.users == cgroups && refusal.at.elapsed() < REFUSAL_LIFETIME;
-        if let Some(refusal) = lock(&self.state).refusals.get(to).filter(stands) {
+        if let Some(refusal) = lock(&self.state).refusals.get(first).filter(stands) {
             return Err(io::Error::other(refusal.why.clone()));
         }
         let mut has_begun = false;
-        let copied = self.create_with(to, is_volume, |new| {
-            let copies = StagingDirectory::create(new.join("copies"), &self.disk, StagingLimit::Lasting)?;
-            let mut snapshot = TreeSnapshot::new(&source, vec![copies], KnownIds::default())?;
-            snapshot.plan(check)?;
-            check_room(&snapshot)?;
+        let copied = self.create_all_with(&targets, is_volume, |directories| {
+            let snapshots = self.plan_copies(&sources, directories, check)?;
             has_begun = true;
-            self.fill(new, snapshot, users, check)
+            self.fill(directories, snapshots, users, check)
         });
-        lock(&self.state).refusals.remove(to);
+        lock(&self.state).refusals.remove(first);
         match copied {
             Err(error) if has_begun && check().is_ok() => {
                 let minutes = REFUSAL_LIFETIME.as_secs() / 60;
                 let why = format!("{error}; the next try is in {minutes} minutes, or when the source's pods stop");
                 let refusal = CopyRefusal { why: why.clone(), users: cgroups, at: Instant::now() };
-                lock(&self.state).refusals.insert(to.to_owned(), refusal);
+                lock(&self.state).refusals.insert(first.to_owned(), refusal);
                 Err(io::Error::other(why))
             }
             copied => copied,
         }
     }
 
+    /// Fails before anything is copied if the disk has no room for all copies.
+    fn plan_copies(
+        &self,
+        sources: &[PathBuf],
+        directories: &[PathBuf],
+        check: ProgressCheck<'_>,
+    ) -> io::Result<Vec<TreeSnapshot>> {
+        // Each snapshot compares only its own size with the room.
+        if sources.len() > 1 {
+            let mut total = DiskSpace::default();
+            for source in sources {
+                let size = space_of_tree(source, check)?;
+                total.n_bytes += size.n_bytes;
+                total.n_files += size.n_files;
+            }
+            self.disk.check(total, DiskSpace::default())?;
+        }
+
+        let mut snapshots = Vec::new();
+        for (source, new) in sources.iter().zip(directories) {
+            let copies = StagingDirectory::create(new.join("copies"), &self.disk, StagingLimit::Lasting)?;
+            let mut snapshot = TreeSnapshot::new(source, vec![copies], KnownIds::default())?;
+            snapshot.plan(check)?;
+            check_room(&snapshot)?;
+            snapshots.push(snapshot);
+        }
+        Ok(snapshots)
+    }
+
     fn fill(
         &self,
-        new: &Path,
-        snapshot: TreeSnapshot,
+        directories: &[PathBuf],
+        mut snapshots: Vec<TreeSnapshot>,
         users: &dyn Fn() -> Vec<String>,
         check: ProgressCheck<'_>,
     ) -> io::Result<()> {
-        let mut snapshots = [snapshot];
         let estimate = approach(&mut snapshots, check)?;
-        check_room(&snapshots[0])?;
+        snapshots.iter().try_for_each(check_room)?;
         let reservation = self.reserve_pods(&users());
         let capture = self.capture(&mut snapshots, users, estimate, check)?;
         drop(reservation);
         if let Some(change) = capture.changes.into_iter().flatten().next() {
             return Err(io::Error::other(capture.obstacle.unwrap_or(change)));
         }
-        let [snapshot] = snapshots;
-        snapshot.into_tree(new)?.commit().map(drop)
+
+        for (snapshot, new) in snapshots.into_iter().zip(directories) {
+            snapshot.into_tree(new)?.commit()?;
+        }
+        Ok(())
     }
 }
 

@@ -240,3 +240,28 @@ fn small_copies_make_room_if_they_matter_together() {
     disk.reclaim_with(3);
     assert_eq!(disk.copies().len(), 2, "two fit into 0.1 % of the disk");
 }
+
+#[test]
+fn several_copies_appear_together_or_not_at_all() {
+    let disk = Disk::new();
+    for name in ["a", "b"] {
+        disk.volumes.create_with(name, true, |root| fs::write(root.join("file"), name)).unwrap();
+    }
+    let pairs = [("a", "a2"), ("b", "b2")];
+    let copies = || ["a2", "b2"].map(|name| disk.read(name));
+
+    // The leader goes away once the second copy has begun.
+    let second = disk.volumes.staging("b2").join("copies");
+    let interrupted = || if second.exists() { Err(io::Error::other("the link broke")) } else { Ok(()) };
+    disk.volumes.copy(&pairs, true, &Vec::new, &interrupted).unwrap_err();
+    assert_eq!(copies(), [None, None]);
+    assert!(!disk.volumes.staging("a2").exists() && !disk.volumes.staging("b2").exists());
+
+    disk.volumes.copy(&pairs, true, &Vec::new, &|| Ok(())).unwrap();
+    assert_eq!(copies(), [Some("a".to_owned()), Some("b".to_owned())]);
+
+    // A repeated request keeps what the copies have gained.
+    fs::write(disk.volumes.dir().join("a2/file"), "changed").unwrap();
+    disk.volumes.copy(&pairs, true, &Vec::new, &|| Ok(())).unwrap();
+    assert_eq!([disk.read("a"), disk.read("a2")], [Some("a".to_owned()), Some("changed".to_owned())]);
+}

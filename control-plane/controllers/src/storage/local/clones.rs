@@ -9,7 +9,7 @@ use copepod_api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
         storage::v1::StorageClass,
     },
-    persistent_volumes::{self, LOCAL_PROVISIONER},
+    persistent_volumes::{self, COPY_ERROR_ANNOTATION, LOCAL_PROVISIONER},
     resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
 };
 use copepod_store::{View, WatchEvent};
@@ -17,13 +17,13 @@ use serde_json::Value;
 
 use super::{is_directory, new_volume, snapshots, text, volume_name};
 
-/// On a volume, until it is filled: the directory of its node to copy, and why that has failed.
+/// On a volume, until it is filled: the directory of its node to copy.
 pub(super) const SOURCE_ANNOTATION: &str = "local.copepod.io/source";
-pub(super) const ERROR_ANNOTATION: &str = "local.copepod.io/copy-error";
 
 /// What a claim with a source waits for.
 pub enum CloneProgress {
-    Create(Box<Request>),
+    /// Volumes have to be created or deleted first.
+    Write(Vec<Request>),
     Copying(String),
     Failed(String),
 }
@@ -64,7 +64,7 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
     let class = view.get::<StorageClass>("", spec.storage_class_name.as_deref()?);
     if let Some(volume) = view.object(&Key::new(PERSISTENT_VOLUMES, "", volume_name(claim.uid()))) {
         volume.meta.annotations.get(SOURCE_ANNOTATION)?;
-        return Some(match volume.meta.annotations.get(ERROR_ANNOTATION) {
+        return Some(match volume.meta.annotations.get(COPY_ERROR_ANNOTATION) {
             Some(why) => CloneProgress::Failed(format!("failed to copy the data source: {why}")),
             None => CloneProgress::Copying("copying the data source".to_owned()),
         });
@@ -86,7 +86,7 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
         Ok(CloneSource { size, .. }) if persistent_volumes::requested_size(claim) < size => CloneProgress::Failed(
             format!("spec.resources.requests.storage: must be at least {size}, the size of {name}"),
         ),
-        Ok(it) => CloneProgress::Create(Box::new(new_volume(view, claim, &class, &it.node, Some(&it.handle)))),
+        Ok(it) => CloneProgress::Write(vec![new_volume(view, claim, &class, &it.node, Some(&it.handle))]),
     })
 }
 

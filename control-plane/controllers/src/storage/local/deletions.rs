@@ -20,7 +20,8 @@ pub(in crate::storage) fn record(
     let volume = view.bound_volume(key.namespace(), key.name())?;
     let spec = volume.spec.as_ref()?;
     let (node, handle) = persistent_volumes::local(spec)?;
-    if VolumeMarks::of(&volume).created == Some(false) || CopyClaim::of(claim).is_ephemeral {
+    let is_disposable = volume.meta().annotations.contains_key(persistent_volumes::DISPOSABLE_ANNOTATION);
+    if is_disposable || VolumeMarks::of(&volume).created == Some(false) || CopyClaim::of(claim).is_ephemeral {
         return None;
     }
 

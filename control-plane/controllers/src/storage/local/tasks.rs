@@ -4,14 +4,17 @@
 use std::sync::Arc;
 
 use copepod_api::{
-    Key, Object, Request, Timestamp, k8s_openapi::api::core::v1::PersistentVolume, persistent_volumes,
-    resource::PERSISTENT_VOLUMES, time,
+    Key, Object, Request, Timestamp,
+    k8s_openapi::api::core::v1::PersistentVolume,
+    persistent_volumes::{self, COPY_ERROR_ANNOTATION, DISPOSABLE_ANNOTATION},
+    resource::PERSISTENT_VOLUMES,
+    time,
 };
 use copepod_store::View;
 use serde_json::json;
 
 use super::{
-    clones::{CloneSource, ERROR_ANNOTATION, SOURCE_ANNOTATION},
+    clones::{CloneSource, SOURCE_ANNOTATION},
     snapshots::{self, SNAPSHOT_CONTENTS},
     user,
 };
@@ -42,6 +45,39 @@ impl LocalTask {
             tasks.extend(task);
         }
         tasks
+    }
+
+    /// Returns the tasks in the groups that a node does at one moment. Only a preview's copies share a group.
+    pub fn groups(view: &View) -> Vec<Vec<LocalTask>> {
+        let mut groups: Vec<Vec<LocalTask>> = Vec::new();
+        for task in LocalTask::all(view) {
+            match groups.iter_mut().find(|group| group[0].is_copied_with(&task)) {
+                Some(group) => group.push(task),
+                None => groups.push(vec![task]),
+            }
+        }
+        groups
+    }
+
+    /// Returns the namespace of the claim or the VolumeSnapshot that the task is for.
+    pub fn namespace(&self) -> &str {
+        let owner = if self.makes_volume() { "claimRef" } else { "volumeSnapshotRef" };
+        self.object.value()["spec"][owner]["namespace"].as_str().unwrap_or_default()
+    }
+
+    /// Returns whether a directory has to stay on its node for this task. A preview's copy follows its source instead,
+    /// so that a pull request cannot block a drain.
+    pub fn holds(&self, handle: &str) -> bool {
+        self.source.as_deref() == Some(handle) && !self.is_of_parent()
+    }
+
+    fn is_of_parent(&self) -> bool {
+        self.object.meta.annotations.contains_key(DISPOSABLE_ANNOTATION)
+            && self.claim.as_ref().is_some_and(|source| source.namespace() != self.namespace())
+    }
+
+    fn is_copied_with(&self, other: &LocalTask) -> bool {
+        self.node == other.node && self.is_of_parent() && other.is_of_parent() && self.namespace() == other.namespace()
     }
 
     fn of_clone(view: &View, volume: &Arc<Object>) -> Option<LocalTask> {
@@ -77,9 +113,9 @@ impl LocalTask {
         let annotate =
             |annotations| requests::patch(&user(), object, json!({"metadata": {"annotations": annotations}}));
         match (self.makes_volume(), failure) {
-            (true, None) => Some(annotate(json!({SOURCE_ANNOTATION: null, ERROR_ANNOTATION: null}))),
-            (true, Some(why)) => (object.meta.annotations.get(ERROR_ANNOTATION) != Some(why))
-                .then(|| annotate(json!({ERROR_ANNOTATION: why}))),
+            (true, None) => Some(annotate(json!({SOURCE_ANNOTATION: null, COPY_ERROR_ANNOTATION: null}))),
+            (true, Some(why)) => (object.meta.annotations.get(COPY_ERROR_ANNOTATION) != Some(why))
+                .then(|| annotate(json!({COPY_ERROR_ANNOTATION: why}))),
             (false, None) if self.source.is_none() => snapshots::release(object),
             (false, None) => {
                 let status = json!({

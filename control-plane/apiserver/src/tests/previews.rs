@@ -1,0 +1,288 @@
+//! Opening a preview, what it gets from its parent, and who may do what in it.
+
+use copepod_access::CLUSTER_ROLES;
+use copepod_api::{
+    ClusterLevel, EncodedObject, Key, Timestamp,
+    compose::PROJECT_LABEL,
+    persistent_volumes::{COPY_ERROR_ANNOTATION, LOCAL_PROVISIONER, affinity_to},
+    previews::{DOMAIN_ANNOTATION, OpenedPreview, path},
+    resource::{CONFIG_MAPS, PERSISTENT_VOLUMES},
+};
+use copepod_store::ClusterStore;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{As, Http, MERGE, TestApiServer, client::TestResponse, cluster, map};
+
+const NAMESPACES: &str = "/api/v1/namespaces";
+const PREVIEW: &str = "/api/v1/namespaces/default-pr-1";
+const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
+
+/// A cluster in which `default` allows previews, and the user `ci` is its previewer.
+struct Parent {
+    server: TestApiServer,
+    admin: Http,
+    ci: Http,
+}
+
+impl Parent {
+    async fn new() -> Parent {
+        let (server, admin) = cluster().await;
+        let parent = Parent { ci: server.client(As::User("ci")), server, admin };
+        parent.set_level(ClusterLevel::NEWEST);
+        parent.aggregate("view");
+        parent.aggregate("edit");
+        parent.grant("ci", "previewer");
+        parent.allow("default", json!("preview.test")).await;
+        parent
+    }
+
+    fn set_level(&self, level: ClusterLevel) {
+        let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
+        let metadata = json!({"namespace": key.namespace(), "name": key.name()});
+        let object = json!({"metadata": metadata, "data": {ClusterLevel::KEY: level.to_string()}});
+        self.server.memory.store(key, EncodedObject::encode(&object));
+    }
+
+    /// Does the work of the controller that fills an aggregated role.
+    fn aggregate(&self, name: &str) {
+        let view = self.server.memory.view();
+        let label = format!("rbac.authorization.k8s.io/aggregate-to-{name}");
+        let parts = view.objects(&CLUSTER_ROLES, None).filter(|role| role.meta.labels.contains_key(&label));
+
+        let key = Key::new(CLUSTER_ROLES, "", name);
+        let mut role = view.object(&key).unwrap().to_value();
+        role["rules"] = parts.flat_map(|part| part.value()["rules"].as_array().cloned().unwrap_or_default()).collect();
+        self.server.memory.store(key, EncodedObject::encode(&role));
+    }
+
+    fn grant(&self, user: &str, role: &str) {
+        let group = "rbac.authorization.k8s.io";
+        let binding = json!({
+            "metadata": {"name": user}, "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": role},
+            "subjects": [{"apiGroup": group, "kind": "User", "name": user}],
+        });
+        self.server.memory.write("rolebindings", binding);
+    }
+
+    async fn allow(&self, namespace: &str, domain: Value) {
+        let patch = json!({"metadata": {"annotations": {DOMAIN_ANNOTATION: domain}}});
+        succeeded(self.admin.patch(&format!("{NAMESPACES}/{namespace}"), MERGE, &patch).await);
+    }
+
+    async fn open(&self, name: &str) -> TestResponse {
+        self.ci.post(&path("default", name), &json!({})).await
+    }
+
+    async fn password(&self) -> Value {
+        succeeded(self.admin.get("/api/v1/namespaces/default/secrets/previews").await)["data"]["password"].clone()
+    }
+
+    /// Gives the parent a PVC that is bound to a volume of this CSI driver.
+    fn add_volume(&self, name: &str, driver: &str) {
+        let mut bound = claim(name);
+        bound["spec"]["volumeName"] = json!(name);
+        let uid = self.server.memory.write("persistentvolumeclaims", bound).object.unwrap().meta.uid.clone();
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "nodeAffinity": affinity_to("n1"),
+            "csi": {"driver": driver, "volumeHandle": name},
+            "claimRef": {"namespace": "default", "name": name, "uid": uid},
+        });
+        self.server.memory.write("persistentvolumes", json!({"metadata": {"name": name}, "spec": spec}));
+    }
+}
+
+#[track_caller]
+fn succeeded(response: TestResponse) -> Value {
+    assert!(response.code < 300, "{}", response.text);
+    response.json()
+}
+
+#[track_caller]
+fn assert_refused(response: TestResponse, part: &str) {
+    assert!(response.refusal().contains(part), "{}", response.text);
+}
+
+fn claim(name: &str) -> Value {
+    let resources = json!({"requests": {"storage": "1Gi"}});
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": resources, "storageClassName": "local"});
+    json!({"metadata": {"name": name, "labels": {PROJECT_LABEL: "shop"}}, "spec": spec})
+}
+
+#[tokio::test]
+async fn a_new_preview_gets_variables_logins_and_limits_and_nothing_else() {
+    let parent = Parent::new().await;
+    let memory = &parent.server.memory;
+    for name in ["copepod.variables.shop", "alerts", "token"] {
+        memory.write("secrets", json!({"metadata": {"name": name}, "stringData": {"A": "1", "B": "2"}}));
+    }
+    let login = json!({".dockerconfigjson": "{}"});
+    let kind = "kubernetes.io/dockerconfigjson";
+    memory.write("secrets", json!({"metadata": {"name": "login"}, "type": kind, "stringData": login}));
+    memory.write("resourcequotas", json!({"metadata": {"name": "quota"}, "spec": {"hard": {"pods": "3"}}}));
+    let limits = json!([{"type": "Container", "default": {"memory": "64Mi"}}]);
+    memory.write("limitranges", json!({"metadata": {"name": "range"}, "spec": {"limits": limits}}));
+
+    let revision = memory.view().revision();
+    let planned = succeeded(parent.ci.post(&format!("{}?dryRun=All", path("default", "pr-1")), &json!({})).await);
+    assert_eq!(memory.view().revision(), revision);
+
+    let opened = succeeded(parent.open("pr-1").await);
+    assert_eq!(opened, planned);
+    assert_eq!(opened, json!({"namespace": "default-pr-1", "host": "pr-1.preview.test", "isNew": true, "volumes": []}));
+
+    let list = async |plural: &str| parent.ci.get(&format!("{PREVIEW}/{plural}")).await.names();
+    assert_eq!(list("secrets").await, ["copepod.variables.shop", "login"]);
+    assert_eq!([list("resourcequotas").await, list("limitranges").await], [["quota"], ["range"]]);
+    let namespace = succeeded(parent.ci.get(PREVIEW).await);
+    assert_eq!(namespace["metadata"]["labels"]["pod-security.kubernetes.io/enforce"], "baseline");
+    assert!(parent.password().await.as_str().unwrap().len() > 32);
+
+    // The client can change one variable and remove another without a conflict.
+    let variables = format!("{PREVIEW}/secrets/copepod.variables.shop?fieldManager=copepod");
+    let changed = json!({"apiVersion": "v1", "kind": "Secret", "data": {"A": "Mw=="}});
+    let changed = succeeded(parent.ci.patch(&variables, "application/apply-patch+yaml", &changed).await);
+    assert_eq!(changed["data"], json!({"A": "Mw=="}));
+}
+
+#[tokio::test]
+async fn a_renewal_moves_the_expiry_retries_copies_and_keeps_the_rest() {
+    let parent = Parent::new().await;
+    let memory = &parent.server.memory;
+    let remaining =
+        || memory.view().preview("default-pr-1").unwrap().expires_at.unwrap().duration_since(Timestamp::now());
+    succeeded(parent.open("pr-1").await);
+    assert_eq!(remaining().as_hours(), 71);
+    let password = parent.password().await;
+
+    let key = Key::new(PERSISTENT_VOLUMES, "", "copy");
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/copy"},
+        "claimRef": {"namespace": "default-pr-1", "name": "db"},
+    });
+    let metadata = json!({"name": "copy", "annotations": {COPY_ERROR_ANNOTATION: "the disk is full"}});
+    memory.write("persistentvolumes", json!({"metadata": metadata, "spec": spec}));
+    memory.write("secrets", json!({"metadata": {"name": "copepod.variables.later"}}));
+
+    let renewed = succeeded(parent.ci.post(&path("default", "pr-1"), &json!({"lifetimeSeconds": 7200})).await);
+    assert_eq!((&renewed["isNew"], remaining().as_hours()), (&json!(false), 1));
+    assert_eq!(parent.password().await, password);
+    assert!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names().is_empty());
+    assert!(!memory.view().object(&key).unwrap().meta.annotations.contains_key(COPY_ERROR_ANNOTATION));
+}
+
+#[tokio::test]
+async fn a_preview_is_refused_with_the_reason() {
+    let parent = Parent::new().await;
+    for name in ["default-db", "other"] {
+        parent.server.memory.write("namespaces", json!({"metadata": {"name": name}}));
+    }
+    let open_as_admin = async |namespace: &str, name: &str| parent.admin.post(&path(namespace, name), &json!({})).await;
+
+    assert_refused(parent.open("PR_1").await, "of the preview is invalid");
+    assert_refused(parent.open(&"x".repeat(60)).await, "use a shorter name");
+    assert_refused(parent.open("db").await, "exists and is not a preview of default");
+    assert_refused(parent.ci.post(&path("other", "pr-1"), &json!({})).await, "403 Forbidden");
+    assert_refused(open_as_admin("other", "pr-1").await, "`copepod annotate namespace/other copepod.io/previews=");
+    assert_refused(open_as_admin("missing", "pr-1").await, "404 NotFound");
+    for seconds in [0, 14 * 24 * 3600 + 1, u64::MAX] {
+        let lifetime = json!({"lifetimeSeconds": seconds});
+        assert_refused(parent.ci.post(&path("default", "pr-1"), &lifetime).await, "14 days");
+    }
+
+    succeeded(parent.open("pr-1").await);
+    assert_refused(open_as_admin("default-pr-1", "again").await, "is a preview itself");
+    parent.allow("other", json!("preview.test")).await;
+    assert_refused(open_as_admin("other", "pr-1").await, "belongs to the namespace default-pr-1");
+
+    // Requests at the same time cannot exceed the limit together.
+    let names = ["pr-2", "pr-3", "pr-4", "pr-5", "pr-6", "pr-7"];
+    let responses = futures::future::join_all(names.map(|name| parent.open(name))).await;
+    assert_eq!(responses.iter().filter(|response| response.code == 200).count(), 4);
+    assert_refused(parent.open("pr-8").await, "the limit of 5 previews");
+    succeeded(parent.open("pr-1").await);
+
+    succeeded(parent.ci.send(Method::DELETE, PREVIEW, &[], "").await);
+    assert_refused(parent.open("pr-1").await, "is still being deleted; retry");
+    parent.set_level(ClusterLevel::OLDEST);
+    assert_refused(parent.open("pr-2").await, "copepod upgrade finalize");
+}
+
+#[tokio::test]
+async fn rights_in_a_preview_follow_the_grant_in_the_parent() {
+    let parent = Parent::new().await;
+    parent.server.memory.write("namespaces", json!({"metadata": {"name": "default-db"}}));
+    parent.grant("editor", "edit");
+    parent.grant("viewer", "view");
+    let [editor, viewer] = ["editor", "viewer"].map(|name| parent.server.client(As::User(name)));
+    let ci = &parent.ci;
+    let by_name = |name: &str| format!("{NAMESPACES}?fieldSelector=metadata.name%3D{name}");
+
+    // A preview that does not exist is reported as missing.
+    assert_eq!([ci.get(PREVIEW).await.code, ci.send(Method::DELETE, PREVIEW, &[], "").await.code], [404, 404]);
+    assert!(ci.get(&by_name("default-pr-1")).await.names().is_empty());
+
+    assert_eq!(viewer.post(&path("default", "pr-1"), &json!({})).await.code, 403);
+    succeeded(editor.post(&path("default", "pr-1"), &json!({})).await);
+    assert_eq!(ci.get(&by_name("default-pr-1")).await.names(), ["default-pr-1"]);
+
+    let maps = format!("{PREVIEW}/configmaps");
+    succeeded(ci.post(&maps, &map("a")).await);
+    succeeded(editor.post(&maps, &map("b")).await);
+    succeeded(viewer.get(&maps).await);
+    assert_eq!(viewer.post(&maps, &map("c")).await.code, 403);
+    assert_eq!(viewer.get(&format!("{PREVIEW}/secrets")).await.code, 403);
+    assert_eq!(viewer.send(Method::DELETE, PREVIEW, &[], "").await.code, 403);
+
+    for (method, path) in [
+        (Method::GET, "/api/v1/namespaces/default/secrets/previews".to_owned()),
+        (Method::GET, "/api/v1/namespaces/default/pods".to_owned()),
+        (Method::GET, NAMESPACES.to_owned()),
+        (Method::GET, by_name("default-db")),
+        (Method::GET, format!("{NAMESPACES}/default-db/configmaps")),
+        (Method::GET, format!("{NAMESPACES}/default-pr-2/configmaps")),
+        (Method::DELETE, format!("{NAMESPACES}/default-db")),
+        (Method::DELETE, format!("{NAMESPACES}/default")),
+        (Method::DELETE, format!("{NAMESPACES}/other-pr-1")),
+        (Method::PATCH, PREVIEW.to_owned()),
+        (Method::PUT, format!("{PREVIEW}/finalize")),
+        (Method::POST, format!("{PREVIEW}/resourcequotas")),
+        (Method::DELETE, format!("{PREVIEW}/limitranges/range")),
+        (Method::POST, BINDINGS.replace("default", "default-pr-1")),
+    ] {
+        assert_eq!(ci.send(method.clone(), &path, &[], "").await.code, 403, "{method} {path}");
+    }
+
+    succeeded(parent.admin.send(Method::DELETE, &format!("{BINDINGS}/ci"), &[], "").await);
+    assert_eq!(ci.get(&maps).await.code, 403);
+}
+
+#[tokio::test]
+async fn a_claim_is_refused_unless_it_gets_the_parents_data_in_a_volume_of_its_own() {
+    let parent = Parent::new().await;
+    let memory = &parent.server.memory;
+    for (name, provisioner) in [("local", LOCAL_PROVISIONER), ("disks", "disks.test")] {
+        memory.write("storageclasses", json!({"metadata": {"name": name}, "provisioner": provisioner}));
+    }
+    parent.add_volume("db", LOCAL_PROVISIONER);
+    parent.add_volume("remote", "disks.test");
+    memory.write("persistentvolumeclaims", claim("unused"));
+
+    let opened: OpenedPreview = serde_json::from_value(succeeded(parent.open("pr-1").await)).unwrap();
+    assert_eq!(opened.volumes, ["db"]);
+    assert_eq!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names(), ["copepod.variables.shop"]);
+
+    let claims = format!("{PREVIEW}/persistentvolumeclaims");
+    for (name, is_warned) in [("db", false), ("new", false), ("unused", true)] {
+        let created = parent.ci.post(&claims, &claim(name)).await;
+        assert_eq!((created.code, created.headers.contains_key("warning")), (201, is_warned), "{name}");
+    }
+    assert_refused(parent.ci.post(&claims, &claim("remote")).await, "default/remote is not a local volume");
+
+    let mut of_driver = claim("other");
+    of_driver["spec"]["storageClassName"] = json!("disks");
+    assert_refused(parent.ci.post(&claims, &of_driver).await, "only use a StorageClass with the provisioner");
+
+    let chosen = json!({"spec": {"volumeName": "db"}});
+    assert_refused(parent.ci.patch(&format!("{claims}/new"), MERGE, &chosen).await, "volumeName");
+}

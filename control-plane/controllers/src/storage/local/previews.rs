@@ -1,0 +1,235 @@
+//! Claims of a preview that begin as a copy of the parent's claims.
+//!
+//! They are clones, with one difference: an application's volumes must show the same moment. So one transaction creates
+//! the volumes of all claims that wait, and one task fills all of them that are on the same node.
+
+use copepod_api::{
+    DeleteOptions, Key, Request, TypedObject,
+    k8s_openapi::api::{
+        core::v1::{PersistentVolume, PersistentVolumeClaim},
+        storage::v1::StorageClass,
+    },
+    persistent_volumes::{COPY_ERROR_ANNOTATION, PV_PROTECTION_FINALIZER},
+    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+};
+use copepod_store::{
+    View, WatchEvent,
+    previews::{ParentData, data_to_copy, preview_domain},
+};
+
+use super::{
+    clones::{CloneProgress, CloneSource, SOURCE_ANNOTATION},
+    new_volume, user, volume_name,
+};
+use crate::requests;
+
+/// Returns the claims of previews that may wait for the claim or the volume of an event.
+pub fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
+    let object = &event.object;
+    let source = match &object.key.resource {
+        resource if *resource == PERSISTENT_VOLUME_CLAIMS => Some(object.key.clone()),
+        resource if *resource == PERSISTENT_VOLUMES => {
+            object.decoded().ok().and_then(|volume| copepod_api::persistent_volumes::claim_of_volume(&volume))
+        }
+        _ => None,
+    };
+    let Some(source) = source.filter(|source| preview_domain(view, source.namespace()).is_some()) else {
+        return Vec::new();
+    };
+
+    let names = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
+    let previews = names.filter(|name| view.preview(name).is_some_and(|mark| mark.parent == source.namespace()));
+    previews.map(|preview| Key::new(PERSISTENT_VOLUME_CLAIMS, preview, source.name())).collect()
+}
+
+/// Returns what an unbound claim waits for. It is `None` if the claim is no such copy, or if its volume is filled.
+pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<CloneProgress> {
+    let key = claim.key();
+    view.preview(key.namespace())?;
+    let data = data_to_copy(view, key.namespace(), key.name());
+
+    let Some(volume) = view.get::<PersistentVolume>("", &volume_name(claim.uid())) else {
+        if let ParentData::Unavailable(why) = data? {
+            return Some(failed(&why));
+        }
+        if copy_volume(view, claim).is_none() {
+            return Some(failed("its StorageClass does not exist"));
+        }
+        let claims = view.list::<PersistentVolumeClaim>(Some(key.namespace()));
+        return Some(CloneProgress::Write(claims.filter_map(|claim| copy_volume(view, &claim)).collect()));
+    };
+
+    // The claim has never had this volume, so it does not protect it.
+    if volume.meta().is_terminating() && volume.meta().finalizers().iter().any(|it| it == PV_PROTECTION_FINALIZER) {
+        let release = requests::remove_finalizer(&user(), volume.object(), PV_PROTECTION_FINALIZER);
+        return Some(CloneProgress::Write(vec![release]));
+    }
+
+    let source = volume.meta().annotations.get(SOURCE_ANNOTATION)?;
+    let is_current = match &data {
+        Some(ParentData::Directory { node, handle }) => {
+            handle == source && CloneSource::of(&volume).is_some_and(|own| own.node == *node)
+        }
+        // The claim may be a clone within the preview.
+        None if claim.spec.as_ref().is_some_and(|spec| spec.data_source_ref.is_some()) => return None,
+        _ => false,
+    };
+
+    // The parent's volume has moved or gone, so the copy begins again.
+    if !is_current && !volume.meta().is_terminating() {
+        let deletion = requests::delete(&user(), volume.object(), DeleteOptions::default());
+        return Some(CloneProgress::Write(vec![deletion]));
+    }
+    Some(match volume.meta().annotations.get(COPY_ERROR_ANNOTATION) {
+        Some(why) if !volume.meta().is_terminating() => failed(why),
+        _ => CloneProgress::Copying("copying the data of the preview's parent".to_owned()),
+    })
+}
+
+fn failed(why: &str) -> CloneProgress {
+    CloneProgress::Failed(format!("failed to copy the data of the preview's parent: {why}"))
+}
+
+/// Returns the request that creates the volume of a claim, if it needs one for a copy.
+fn copy_volume(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<Request> {
+    let spec = claim.spec.as_ref().filter(|spec| spec.volume_name.as_ref().is_none_or(String::is_empty))?;
+    if claim.meta().is_terminating() || view.get::<PersistentVolume>("", &volume_name(claim.uid())).is_some() {
+        return None;
+    }
+
+    let ParentData::Directory { node, handle } = data_to_copy(view, claim.key().namespace(), claim.key().name())?
+    else {
+        return None;
+    };
+    let class = view.get::<StorageClass>("", spec.storage_class_name.as_deref()?)?;
+    Some(new_volume(view, claim, &class, &node, Some(&handle)))
+}
+
+#[cfg(test)]
+mod tests {
+    use copepod_api::{
+        persistent_volumes::{DISPOSABLE_ANNOTATION, LOCAL_PROVISIONER, affinity_to},
+        previews::{CopyState, DOMAIN_ANNOTATION, PARENT_LABEL},
+    };
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        fixture::ControllerFixture,
+        storage::{
+            local::{deletions, tasks::LocalTask},
+            persistentvolumeclaim::CONTROLLER,
+        },
+    };
+
+    const PREVIEW: &str = "default-pr-1";
+
+    /// Returns a parent with the volumes `db` and `files` on n1 and `far` on n2, and a preview with these claims.
+    fn world(claims: &[&str]) -> ControllerFixture {
+        let mut world = ControllerFixture::read("node n1 | node n2");
+        world.edit("namespaces default", |it| it["metadata"]["annotations"] = json!({DOMAIN_ANNOTATION: "p.test"}));
+        let mark = json!({"metadata": {"labels": {PARENT_LABEL: "default"}}});
+        world.create("", "namespaces", "Namespace", "", PREVIEW, mark);
+        let class = json!({"provisioner": LOCAL_PROVISIONER, "reclaimPolicy": "Retain"});
+        world.create("storage.k8s.io", "storageclasses", "StorageClass", "", "local", class);
+
+        for (name, node) in [("db", "n1"), ("files", "n1"), ("far", "n2")] {
+            let claim = json!({"spec": {"volumeName": name}});
+            world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", name, claim);
+            let uid = world.view.get::<PersistentVolumeClaim>("default", name).unwrap().uid().to_owned();
+            let spec = json!({
+                "csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": name}, "nodeAffinity": affinity_to(node),
+                "claimRef": {"namespace": "default", "name": name, "uid": uid},
+            });
+            world.create("", "persistentvolumes", "PersistentVolume", "", name, json!({"spec": spec}));
+        }
+
+        for name in claims {
+            let resources = json!({"requests": {"storage": "1Gi"}});
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": resources, "storageClassName": "local"});
+            world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", PREVIEW, name, json!({"spec": spec}));
+        }
+        world
+    }
+
+    fn reconcile(world: &mut ControllerFixture, name: &str) -> TypedObject<PersistentVolumeClaim> {
+        world.apply(&world.plan(&CONTROLLER, &format!("persistentvolumeclaims {PREVIEW}/{name}")));
+        world.view.get(PREVIEW, name).unwrap()
+    }
+
+    /// Returns each group as its node and its sources.
+    fn groups(world: &ControllerFixture) -> Vec<String> {
+        let describe = |group: &Vec<LocalTask>| {
+            let mut sources = Vec::from_iter(group.iter().filter_map(|task| task.source.as_deref()));
+            sources.sort_unstable();
+            format!("{}: {}", group[0].node, sources.join(" "))
+        };
+        let mut groups = Vec::from_iter(LocalTask::groups(&world.view).iter().map(describe));
+        groups.sort();
+        groups
+    }
+
+    fn finish_copies(world: &mut ControllerFixture, failure: Option<&str>) {
+        let mut plan = copepod_api::Plan::nothing();
+        let tasks = LocalTask::all(&world.view);
+        plan.requests.extend(tasks.iter().filter_map(|task| task.finish(&world.view, failure, world.now)));
+        world.apply(&plan);
+    }
+
+    #[test]
+    fn the_volumes_on_one_node_are_copied_together() {
+        let mut world = world(&["db", "files", "far", "new"]);
+        reconcile(&mut world, "db");
+        assert_eq!(groups(&world), ["n1: db files", "n2: far"]);
+        assert_eq!(CopyState::of(&reconcile(&mut world, "new")), None);
+    }
+
+    #[test]
+    fn a_claim_is_bound_only_after_its_copy_and_leaves_nothing() {
+        let mut world = world(&["db"]);
+        reconcile(&mut world, "db");
+        assert_eq!(CopyState::of(&reconcile(&mut world, "db")), Some(CopyState::Running));
+
+        finish_copies(&mut world, Some("the disk is full"));
+        let failed = CopyState::of(&reconcile(&mut world, "db"));
+        assert!(matches!(&failed, Some(CopyState::Failed(why)) if why.ends_with("the disk is full")), "{failed:?}");
+        assert!(world.view.bound_volume(PREVIEW, "db").is_none());
+
+        finish_copies(&mut world, None);
+        let claim = reconcile(&mut world, "db");
+        assert_eq!((CopyState::of(&claim), groups(&world)), (None, Vec::new()));
+
+        let volume = world.view.bound_volume(PREVIEW, "db").unwrap();
+        assert_ne!(CloneSource::of(&volume).unwrap().handle, "db");
+        assert!(volume.meta().annotations.contains_key(DISPOSABLE_ANNOTATION));
+        assert_eq!(volume.object().value()["spec"]["persistentVolumeReclaimPolicy"], "Delete");
+        assert!(deletions::record(&world.view, &claim, world.now).is_none());
+    }
+
+    #[test]
+    fn a_copy_follows_a_source_that_has_moved() {
+        let mut world = world(&["db"]);
+        let claim = reconcile(&mut world, "db");
+        assert!(!LocalTask::all(&world.view)[0].holds("db"));
+
+        let woken = world
+            .woken(&CONTROLLER, "persistentvolumes db", |it| it["spec"]["nodeAffinity"] = json!(affinity_to("n2")));
+        assert!(woken.contains(claim.key()));
+        reconcile(&mut world, "db");
+        assert!(groups(&world).is_empty());
+
+        let volume = format!("persistentvolumes {}", volume_name(claim.uid()));
+        world.edit(&volume, |it| it["metadata"]["finalizers"] = json!([PV_PROTECTION_FINALIZER]));
+        reconcile(&mut world, "db");
+        reconcile(&mut world, "db");
+        assert_eq!(groups(&world), ["n2: db"]);
+    }
+
+    #[test]
+    fn nothing_is_copied_without_the_consent_of_the_parent() {
+        let mut world = world(&["db"]);
+        world.edit("namespaces default", |it| it["metadata"]["annotations"] = json!({}));
+        assert!(matches!(CopyState::of(&reconcile(&mut world, "db")), Some(CopyState::Failed(_))));
+        assert!(groups(&world).is_empty());
+    }
+}
