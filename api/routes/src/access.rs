@@ -13,6 +13,9 @@ pub struct AccessRules {
     pub forward_auth: Option<ForwardAuth>,
     /// The allow list or one login is enough. Otherwise a request has to pass all of them.
     pub satisfies_any: bool,
+    /// The route's author must not learn the password. Redirects need the login too, and no template sees its header.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_imposed: bool,
 }
 
 impl AccessRules {
@@ -79,6 +82,11 @@ pub enum AuthFile {
     Users(BTreeMap<String, String>),
     /// CA certificates and revocation lists, in PEM.
     ClientCas(String),
+}
+
+impl AuthFile {
+    /// Precedes the SHA-256 of a generated password, in hex. A random password needs no slow hash.
+    pub const SHA256_PREFIX: &str = "{SHA256}";
 }
 
 impl fmt::Debug for AuthFile {

@@ -229,6 +229,13 @@ pub struct Redirect {
     pub location: Option<String>,
 }
 
+impl Redirect {
+    /// Returns whether it changes nothing but the scheme and the port.
+    pub fn is_to_https_only(&self) -> bool {
+        self.scheme.as_deref() == Some("https") && self.host.is_none() && self.path.is_none() && self.location.is_none()
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rewrite {

@@ -58,14 +58,15 @@ impl OpenAlert {
     }
 
     /// Lets the ledger observe the symptoms that are faults, and lists all open alerts. An alert that already fires is
-    /// not ended by planned work.
+    /// not ended by planned work. Previews have no alerts.
     pub fn evaluate(
         ledger: &mut AlertLedger,
         view: &View,
-        symptoms: Vec<Symptom>,
+        mut symptoms: Vec<Symptom>,
         planned: &PlannedWork<'_>,
         now: Timestamp,
     ) -> Vec<OpenAlert> {
+        symptoms.retain(|symptom| view.preview(&symptom.object.namespace).is_none());
         let (expected, faults): (Vec<Symptom>, Vec<Symptom>) =
             symptoms.into_iter().partition(|it| planned.explains(it.rule, &it.object) && !ledger.is_firing(it));
         ledger.observe(view, &faults, now);

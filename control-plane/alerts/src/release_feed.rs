@@ -136,7 +136,7 @@ impl ReleaseFeed {
         for namespace in view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name()) {
             let hears = |id: &&String| namespace_of(id).is_none_or(|own| own == namespace);
             let audience: Vec<&String> = receivers.keys().filter(hears).collect();
-            if !audience.is_empty() {
+            if !audience.is_empty() && view.preview(namespace).is_none() {
                 let cursors = self.follow(view, namespace, previous.remove(namespace), &audience);
                 self.cursors.insert(namespace.to_owned(), cursors);
             }

@@ -25,10 +25,12 @@ fn id_of(namespace: &str, name: &str) -> String {
     if namespace == ALERTS_NAMESPACE { name.to_owned() } else { format!("{namespace}/{name}") }
 }
 
-/// The namespaces whose receivers and silences count.
+/// The namespaces whose receivers and silences count. A preview must not make the servers send anything.
 fn homes(view: &View) -> impl Iterator<Item = &str> {
     let others = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
-    [ALERTS_NAMESPACE].into_iter().chain(others.filter(|name| *name != ALERTS_NAMESPACE))
+    [ALERTS_NAMESPACE]
+        .into_iter()
+        .chain(others.filter(|name| *name != ALERTS_NAMESPACE && view.preview(name).is_none()))
 }
 
 /// By id. A Secret that is no valid receiver is an error.

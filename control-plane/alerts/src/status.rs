@@ -45,7 +45,10 @@ impl<'a> StatusQuestion<'a> {
         alerts.extend(grants::unconfined(self));
         alerts.extend(open_ports::all(self));
 
-        let problems = causes::problems(self, alerts, &workloads);
+        let mut problems = causes::problems(self, alerts, &workloads);
+        if self.namespace.is_none() {
+            problems.retain(|problem| self.view.preview(&problem.object.namespace).is_none());
+        }
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());
         if !may_list_pods && !self.may_list_any_pods() {
             unchecked.push("applications were not checked, because you may not list their pods".to_owned());

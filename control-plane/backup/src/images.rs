@@ -82,6 +82,9 @@ pub fn images_in_use(source: &dyn ObjectSource, is_wanted: &dyn Fn(&str) -> bool
         let metadata = &object["metadata"];
         by_namespace.entry(text(&metadata["namespace"])).or_default().insert(text(&metadata["name"]), object);
     }
+    let previews = crate::objects::previews(source)?;
+    by_namespace.retain(|namespace, _| !previews.contains(*namespace));
+
     let mut found = BTreeMap::new();
     for (namespace, objects) in by_namespace.into_iter().filter(|(namespace, _)| is_wanted(namespace)) {
         for reference in references_in(source, namespace)? {

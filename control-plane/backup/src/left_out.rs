@@ -32,6 +32,8 @@ fn not_selected(cluster: &dyn ObjectSource, scope: &BackupScope, report: &Backup
     if let Some(selector) = scope.volumes.as_ref().filter(|selector| !selector.is_everything()) {
         let claims = cluster.objects(&PERSISTENT_VOLUME_CLAIMS, None)?;
         let others = claims.iter().map(SavedVolume::of).filter(|claim| !claim.is_selected_by(selector));
+        let previews = crate::objects::previews(cluster)?;
+        let others = others.filter(|claim| !previews.contains(&claim.namespace));
         lines.extend(listed("the PVCs that are not selected", others.map(|claim| claim.label()).collect()));
     }
 

@@ -80,10 +80,11 @@ impl BackupReport {
         if scope.has_images {
             report.images = images_in_use(source, &|namespace| selector.covers(namespace))?;
         }
+        let previews = crate::objects::previews(source)?;
         for claim in source.objects(&PERSISTENT_VOLUME_CLAIMS, None)? {
             let volume = SavedVolume::of(&claim);
             match claim["status"]["phase"].as_str() {
-                _ if !volume.is_selected_by(selector) => (),
+                _ if !volume.is_selected_by(selector) || previews.contains(&volume.namespace) => (),
                 None | Some("Pending") => report.pending.push(volume.label()),
                 Some(_) => report.volumes.push(volume),
             }

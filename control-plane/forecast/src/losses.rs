@@ -4,7 +4,7 @@
 //! cluster once and is cloned for each node, and each fork is lean (`Fork::lean`).
 //!
 //! The pods of Jobs are left out. They give their room back when they end, and the result would otherwise change with
-//! every run of a CronJob.
+//! every run of a CronJob. So are the pods of previews, which yield their room to all others.
 
 mod changes;
 mod outcomes;
@@ -75,7 +75,8 @@ impl LossRehearsal {
         let mut fork = Fork::of(view, now, &mut dice);
         remove_webhooks(&mut fork);
 
-        for pod in view.objects(&PODS, None).filter(|pod| owners::is_of_job(pod) && !pod.facts().has_ended()) {
+        let is_left_out = |pod: &Object| owners::is_of_job(pod) || view.preview(pod.key.namespace()).is_some();
+        for pod in view.objects(&PODS, None).filter(|pod| is_left_out(pod) && !pod.facts().has_ended()) {
             // The pod exists, and its deletion has no precondition.
             let _ = fork.view.apply_op(&Op::Delete { key: pod.key.clone(), expect: Precondition::Any }, now);
         }

@@ -102,6 +102,10 @@ impl ClassRequests {
 
     /// The error says what is wrong with the request.
     fn interval_of(&self, view: &View, claim: &Object) -> Option<Result<Duration, String>> {
+        if view.preview(claim.key.namespace()).is_some() {
+            return None;
+        }
+
         let (place, text) = match claim.meta.annotations.get(STANDBY_ANNOTATION) {
             Some(text) => (format!("annotation {STANDBY_ANNOTATION}"), text),
             None if self.0.is_empty() || is_ephemeral(view, claim.key.namespace(), claim.key.name()) => return None,

@@ -45,10 +45,16 @@ pub fn resolve(
     reads: &mut BTreeSet<Key>,
 ) -> Result<NamedTarget, String> {
     let (view, own, network) = (context.view, context.from.namespace, context.view.network());
+    if view.preview(own).is_some() {
+        return Err(format!("a preview cannot send requests to {host}"));
+    }
     reads.insert(policies_of(own));
     let short = host.strip_suffix(&format!(".{}", network.domain)).unwrap_or(host);
     if let Some((name, namespace)) = short.strip_suffix(".svc").and_then(|service| service.split_once('.')) {
         reads.extend([Key::new(SERVICES, namespace, name), policies_of(namespace)]);
+        if view.preview(namespace).is_some() {
+            return Err(format!("{namespace} is a preview, which only its own routes reach"));
+        }
         let is_isolated = has_policy(view, own, "Egress") || has_policy(view, namespace, "Ingress");
         if is_isolated && !references::is_permitted(view, context.from, "", "Service", namespace, name) {
             return Err(format!(

@@ -119,6 +119,11 @@ impl RankedMatch {
     }
 }
 
+/// Returns the name in a `HostKey`.
+pub fn host_name(host: &str) -> &str {
+    host.split_once(' ').map_or("", |(_, name)| name)
+}
+
 pub fn age(object: &Object) -> RouteAge {
     (object.meta.creation_timestamp, object.key.clone())
 }

@@ -34,9 +34,13 @@ pub struct Referrer<'a> {
 }
 
 /// Whether an object may refer to another: in its own namespace always, elsewhere if a ReferenceGrant there says so.
+/// No grant leads into or out of a preview.
 pub fn is_permitted(view: &View, from: Referrer<'_>, group: &str, kind: &str, namespace: &str, name: &str) -> bool {
     if from.namespace == namespace {
         return true;
+    }
+    if view.preview(from.namespace).is_some() || view.preview(namespace).is_some() {
+        return false;
     }
     view.objects(&REFERENCE_GRANTS, Some(namespace)).any(|grant| {
         let grant = objects::read::<ReferenceGrant>(grant);

@@ -16,6 +16,7 @@ use std::{
 use copepod_api::{
     Key, Object, Resource,
     k8s_openapi::api::core::v1::ConfigMap,
+    previews::PreviewMark,
     resource::{CONFIG_MAPS, INGRESS_CLASSES, INGRESSES, NAMESPACES, NETWORK_POLICIES, SECRETS, SERVICES},
 };
 use copepod_routes::{HostKey, PortListeners, RouteEntry, RouteEntryKey, StreamRoute};
@@ -35,8 +36,8 @@ use crate::{
     listeners::{self, KnownListeners},
     merging::merged,
     objects::{BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, LISTENER_SETS, REFERENCE_GRANTS, ROUTES, route_kind},
-    parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts},
-    request_logs, route_rules,
+    parts::{self, HostContent, HostPart, HostShare, RouteAge, RouteParts, host_name},
+    previews, request_logs, route_rules,
     settings::GatewaySettings,
     shared_limits,
 };
@@ -188,7 +189,9 @@ impl RouteTable {
             // Request logs have the UID of the namespace.
             let is_other =
                 event.kind == WatchEventKind::Deleted || previous.is_none_or(|it| it.meta.uid != object.meta.uid);
-            if is_other && self.namespaces.contains_key(key.name()) {
+            let [old, new] = [previous, Some(&**object)]
+                .map(|it| it.and_then(|it| PreviewMark::of(&it.meta)).map(|mark| (mark.parent, mark.host)));
+            if (is_other || old != new) && self.namespaces.contains_key(key.name()) {
                 return Effect::Everything;
             }
             let labels = |object: &Object| object.meta.labels.clone();
@@ -292,11 +295,14 @@ impl RouteTable {
             Some(_) => Err("its namespace exceeds the limit for routes".to_owned()),
             None => shared_limits::cost_of(known, object).map_err(|excess| excess.to_string()),
         };
-        let parts = match (key.resource == INGRESSES, cost.as_deref()) {
+        let mut parts = match (key.resource == INGRESSES, cost.as_deref()) {
             (true, Ok(cost)) => ingress_rules::parts(known.view, object, cost),
             (true, Err(reason)) => ingress_rules::left_out(object, reason),
             (false, cost) => route_rules::parts(known, object, cost.map_err(String::as_str)),
         };
+        if let Some(mark) = known.view.preview(key.namespace()) {
+            previews::confine(known.view, mark, &mut parts);
+        }
         let log = request_logs::owner(known.view, object).map(|owner| (route_name(object), owner));
         CompiledRoute { age: parts::age(object), parts, claims: claims_of(known, object), log }
     }
@@ -441,10 +447,6 @@ impl RouteTable {
             }
         }
     }
-}
-
-fn host_name(host: &str) -> &str {
-    host.split_once(' ').map_or("", |(_, name)| name)
 }
 
 fn secrets_of(entry: &RouteEntry) -> impl Iterator<Item = Key> {

@@ -3,6 +3,7 @@
 mod access_changes;
 mod costs;
 mod holders;
+mod previews;
 
 use std::collections::BTreeMap;
 

@@ -22,6 +22,7 @@ mod manual_edits;
 mod new_defaults;
 mod partial_objects;
 mod policies;
+mod previews;
 mod rbac;
 mod recorded;
 mod stale_endpoints;

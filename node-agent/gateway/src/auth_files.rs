@@ -114,6 +114,9 @@ fn is_hash_of(hash: &str, password: &[u8]) -> bool {
     if let Some(encoded) = hash.strip_prefix("{SHA}") {
         return BASE64_STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password)) == encoded;
     }
+    if let Some(encoded) = hash.strip_prefix(AuthFile::SHA256_PREFIX) {
+        return copepod_primitives::hex(digest::digest(&digest::SHA256, password).as_ref()) == encoded;
+    }
     match hash.split('$').nth(1) {
         Some("apr1") => apr1::verify(password, hash),
         Some("1") => md5::verify(password, hash),

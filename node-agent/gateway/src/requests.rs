@@ -28,7 +28,7 @@ use std::{
 };
 
 use copepod_base::task;
-use copepod_routes::{RouteAction, SiteProbe};
+use copepod_routes::{Redirect, RouteAction, SiteProbe};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::PathAndQuery};
 
 use access::{AccessCheck, AccessDenial};
@@ -130,6 +130,9 @@ impl Proxy {
                     Err(AccessDenial::Refused(refusal)) => break 'answered Err(refusal),
                 }
             }
+            if let Some(answer) = after_imposed_login(&mut request, &routed) {
+                break 'answered answer;
+            }
             let mut newer = None;
             if buffering::is_wanted(&table, action, &request) {
                 if let Err(refusal) = Box::pin(buffering::read_whole(self, &routed, &mut request)).await {
@@ -196,12 +199,10 @@ impl Proxy {
             *response.status_mut() = StatusCode::NO_CONTENT;
             return Ok(Some(response));
         }
-        if let Some(redirect) = routed.redirect() {
-            return redirects::redirected(redirect, request, routed).map(Some);
-        }
-        if let Some(url) = source.rewrite.as_ref().and_then(|it| it.target.as_ref()).filter(|it| variables::is_url(it))
-        {
-            return redirects::to(&routed.rewrite(url, request), 302).map(Some);
+        // The redirect to HTTPS always comes first, so that no password is sent in plain text.
+        let awaits_login = has_imposed_login(source) && !routed.redirect().is_some_and(Redirect::is_to_https_only);
+        if !awaits_login && let Some(answer) = redirect_answer(request, routed) {
+            return answer.map(Some);
         }
         if let Some(limit) = &source.rate_limit
             && !action.exempt_clients.iter().any(|range| range.contains(client))
@@ -410,6 +411,35 @@ impl Proxy {
             to: self.log()?.clone(),
         }))
     }
+}
+
+fn has_imposed_login(action: &RouteAction) -> bool {
+    action.access.as_ref().is_some_and(|access| access.is_imposed)
+}
+
+/// Hides the password from the route's templates, and returns the redirect that has waited for the login.
+fn after_imposed_login(
+    request: &mut ClientRequest,
+    routed: &RoutedRequest<'_>,
+) -> Option<Result<Response<AnswerBody>, Refusal>> {
+    if !has_imposed_login(&routed.action.source) {
+        return None;
+    }
+
+    request.headers_mut().remove(header::AUTHORIZATION);
+    redirect_answer(request, routed)
+}
+
+fn redirect_answer(
+    request: &ClientRequest,
+    routed: &RoutedRequest<'_>,
+) -> Option<Result<Response<AnswerBody>, Refusal>> {
+    if let Some(redirect) = routed.redirect() {
+        return Some(redirects::redirected(redirect, request, routed));
+    }
+
+    let url = routed.action.source.rewrite.as_ref()?.target.as_ref().filter(|it| variables::is_url(it))?;
+    Some(redirects::to(&routed.rewrite(url, request), 302))
 }
 
 fn unrouted(refusal: Refusal, is_grpc: bool, record: RequestRecord) -> Response<AnswerBody> {

@@ -12,6 +12,7 @@ use copepod_api::{
     cidr::Ipv4Net,
     compose::{SERVICE_LABEL, port_scopes::PortScopes},
     node::mesh::MeshNode,
+    previews::PARENT_LABEL,
 };
 use copepod_proto::nodes::SlicePort;
 use copepod_routes::{RouteEntry, TlsCertificate};
@@ -93,6 +94,12 @@ impl ClusterNetworkState {
     pub fn is_rehearsal(&self) -> bool {
         let annotations = self.namespaces.get(RESTORES_NAMESPACE).and_then(|it| it.metadata.annotations.as_ref());
         annotations.is_some_and(|annotations| annotations.contains_key(REHEARSAL_ANNOTATION))
+    }
+
+    /// Returns the parent of the preview that a pod belongs to.
+    pub fn preview_parent<'a>(&'a self, pod: &'a PolicyPod) -> Option<&'a str> {
+        let of_namespace = || self.namespaces.get(&pod.namespace)?.metadata.labels.as_ref()?.get(PARENT_LABEL);
+        pod.labels.get(PARENT_LABEL).or_else(of_namespace).map(String::as_str)
     }
 
     /// Returns the scopes of a pod's host ports, which the Service with the name of its Compose service declares. The error

@@ -36,7 +36,9 @@ pub use dns::{DnsPlacement, DnsSearchPath, daemon::main as dns_main, offline::Of
 pub use docker_resolver::add_docker_resolver;
 pub use error::NetworkError;
 pub use listeners::{listening_sockets, pod_listening_ports};
-pub use netfilter::policies::{AllowedTraffic, PeerSetName, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules};
+pub use netfilter::policies::{
+    AllowedTraffic, PeerSetName, PodBoundary, PodIsolation, PolicyPeers, PolicyPorts, PolicyRules,
+};
 pub use node_network::{NodeNetwork, NodeNetworkConfig, PodLink, UplinkPolicy, reachability::is_ipv6_only};
 pub use node_network::{
     gone_addresses::WatchedMachine,

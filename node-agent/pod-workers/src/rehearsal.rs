@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
 const ONLY_OWN_STORAGE: &str = "a rehearsal mounts no NFS, iSCSI or CSI volume, because production may be using it";
 
-pub fn check_network(pod: &Pod, has_cri_runtime: bool) -> Result<(), String> {
+/// `scope` is what confines the pod: a rehearsal or a preview.
+pub fn check_network(scope: &str, pod: &Pod, has_cri_runtime: bool) -> Result<(), String> {
     let which = if spec::is_host_network(pod) {
         "with hostNetwork"
     } else if has_cri_runtime {
@@ -16,7 +17,7 @@ pub fn check_network(pod: &Pod, has_cri_runtime: bool) -> Result<(), String> {
     } else {
         return Ok(());
     };
-    Err(format!("a rehearsal starts no pod {which}, because its connections to the outside cannot be blocked"))
+    Err(format!("a {scope} starts no pod {which}, because its connections to the outside cannot be blocked"))
 }
 
 pub fn check_inline_volumes(pod: &Pod) -> Result<(), VolumeError> {

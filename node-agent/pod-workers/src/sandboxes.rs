@@ -6,7 +6,8 @@ use copepod_api::{Timestamp, compose::port_scopes::PortScopes, listening_ports::
 use copepod_assignments::NodeViewReader;
 use copepod_host::{AgentBackends, NodeInfo, cgroup_parent, container_logs::directories, pod_ref};
 use copepod_interfaces::{
-    BackendError, ImageBackend, NetworkBackend, PodNetworkRequest, PodRef, RuntimeBackend, SandboxNetwork, SandboxSpec,
+    BackendError, ImageBackend, NetworkBackend, PodNetworkRequest, PodRef, PolicyPod, RuntimeBackend, SandboxNetwork,
+    SandboxSpec,
 };
 use copepod_pods::spec;
 use k8s_openapi::api::core::v1::Pod;
@@ -93,12 +94,15 @@ impl PodSandboxes {
         (attempt, accepted_at): (u32, Option<Timestamp>),
     ) -> Result<Vec<String>, String> {
         let spec = pod.spec.as_ref().ok_or("the pod has no spec")?;
+        let has_cri_runtime = self.node.settings.runtime_socket.is_some();
         if self.view.current().network().is_rehearsal() {
-            rehearsal::check_network(pod, self.node.settings.runtime_socket.is_some())?;
+            rehearsal::check_network("rehearsal", pod, has_cri_runtime)?;
+        }
+        if self.view.current().network().preview_parent(&PolicyPod::of(pod)).is_some() {
+            rehearsal::check_network("preview", pod, has_cri_runtime)?;
         }
 
-        let port_scopes =
-            host_ports::scopes(pod, self.view.current().network(), self.node.settings.runtime_socket.is_some())?;
+        let port_scopes = host_ports::scopes(pod, self.view.current().network(), has_cri_runtime)?;
 
         self.node.place_pod(reference).map_err(|error| format!("failed to create the pod's directories: {error}"))?;
         let log_dir = directories::directory(&self.node, reference)

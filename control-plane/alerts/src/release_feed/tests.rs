@@ -347,3 +347,14 @@ fn too_many_projects_for_the_config_map_repeat_nothing_after_an_election() {
     cluster.elect();
     assert_eq!(cluster.send_all("chat"), [live(1)]);
 }
+
+#[test]
+fn a_preview_has_no_receivers_and_no_release_messages() {
+    let mut cluster = Cluster::with_receivers(&["chat", "shop/own"]);
+    let labels = json!({copepod_api::previews::PARENT_LABEL: "bank"});
+    cluster.put("Namespace", "shop", json!({"metadata": {"labels": labels}}));
+    cluster.release("shop", 1, ReleasePhase::Succeeded);
+
+    assert_eq!(cluster.send_all("chat"), NOTHING);
+    assert_eq!(Vec::from_iter(settings::receivers(&cluster.view()).into_keys()), ["chat"]);
+}

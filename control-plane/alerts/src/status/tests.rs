@@ -385,3 +385,25 @@ fn an_ingress_of_a_class_that_nobody_serves_has_no_url_and_is_a_problem_at_once(
     assert!(status.problems[0].message.contains("there is no IngressClass nginx"), "{status:?}");
     assert_eq!((status.applications[0].state, status.applications[0].urls.len()), (ApplicationHealth::Warning, 0));
 }
+
+#[test]
+fn a_broken_preview_has_no_alert_and_is_a_problem_only_in_its_own_namespace() {
+    let labels = json!({copepod_api::previews::PARENT_LABEL: "staging"});
+    let mark = object("Namespace", "shop", json!({"metadata": {"labels": labels}}));
+    let view = crate::tests::view(vec![mark, crashing("a")]);
+
+    let mut ledger = AlertLedger::default();
+    for now in [at(0), at(3600)] {
+        let (found, planned) = (symptoms(&view, now), crate::PlannedWork::of(&view, &[], now));
+        assert!(!found.is_empty());
+        assert_eq!(OpenAlert::evaluate(&mut ledger, &view, found, &planned, now), []);
+    }
+    assert!(ledger.alerts.is_empty());
+
+    let verdict = |namespace| {
+        let question = StatusQuestion { view: &view, namespace, may_read: &|_| true, now: at(3600) };
+        question.answer(Vec::new(), Vec::new()).verdict
+    };
+    assert_eq!(verdict(None), StatusVerdict::Ok);
+    assert_ne!(verdict(Some("shop")), StatusVerdict::Ok);
+}

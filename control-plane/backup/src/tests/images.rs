@@ -147,3 +147,19 @@ fn an_image_that_can_no_longer_be_saved_keeps_its_earlier_backup() {
     repository.prune(&id, BackupRetention::last(1), Timestamp::now()).unwrap();
     assert_eq!(repository.ids().unwrap(), [with_image, id]);
 }
+
+#[test]
+fn a_backup_has_neither_the_volumes_nor_the_images_of_a_preview() {
+    let mut cluster = Cluster::new();
+    cluster.push("web:1");
+    cluster.deploy("web:1");
+    let counts = |cluster: &Cluster| {
+        let report = BackupReport::select(cluster, &all()).unwrap();
+        [report.volumes.len(), report.images.len(), report.problems().len()]
+    };
+    assert_eq!(counts(&cluster), [2, 1, 0]);
+
+    let metadata = json!({"name": "n", "labels": {copepod_api::previews::PARENT_LABEL: "staging"}});
+    cluster.objects.push((copepod_api::resource::NAMESPACES, json!({"metadata": metadata})));
+    assert_eq!(counts(&cluster), [0, 0, 0]);
+}

@@ -37,6 +37,10 @@ fn cluster(lines: &str) -> View {
                     json!({"metadata": {"labels": {ZONE_LABEL: words[2]}}, "spec": spec, "status": status}),
                 );
             }
+            "preview" => {
+                let labels = json!({copepod_api::previews::PARENT_LABEL: name});
+                add(copepod_api::resource::NAMESPACES, "", "d", json!({"metadata": {"labels": labels}}));
+            }
             "claim" => {
                 let mut of_claim = BTreeMap::new();
                 let mut of_volume = BTreeMap::from([("local.copepod.io/created", "true")]);
@@ -80,6 +84,12 @@ fn tasks(lines: &str) -> Vec<String> {
         format!("{}: {work}", task.claims.join(" "))
     };
     StandbyTask::all(&cluster(lines)).into_iter().map(line).collect()
+}
+
+#[test]
+fn a_preview_has_no_standbys() {
+    let claims = "node n1 z | claim a 5m - | claim b class - | pod p a b";
+    assert_eq!([claims.to_owned(), format!("preview staging | {claims}")].map(|it| tasks(&it).len()), [1, 0]);
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl IngressOptions {
             denied_clients: reader.rule("denylist-source-range", ranges).unwrap_or_default(),
             basic_auth: self.basic_auth(reader, namespace),
             forward_auth: self.forward_auth(reader),
-            satisfies_any: false,
+            ..AccessRules::default()
         };
         let satisfy = reader.option("satisfy", |text| one_of(text, &["any", "all"]));
         access.satisfies_any = satisfy == Some("any") && access.has_login();

@@ -18,6 +18,7 @@ use copepod_api::{
     compose::isolation::{is_isolated, networks_of, reads_label},
     json,
     k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy},
+    previews::PARENT_LABEL,
     resource::{NETWORK_POLICIES, PODS},
 };
 use copepod_store::View;
@@ -37,14 +38,14 @@ pub const NEIGHBOURS: &str = "neighbours";
 pub struct NeighbourScope {
     /// There are NetworkPolicies, or there have been. In a rehearsal, nodes isolate all pods.
     has_all: bool,
-    /// The namespaces that have or had pods of an isolated project.
+    /// The namespaces that have or had pods of an isolated project or a preview.
     namespaces: BTreeSet<String>,
 }
 
 impl NeighbourScope {
     pub fn of(view: &View) -> NeighbourScope {
         let has_all = view.is_rehearsal() || view.objects(&NETWORK_POLICIES, None).next().is_some();
-        let isolated = view.objects(&PODS, None).filter(|pod| is_isolated(&pod.meta.labels));
+        let isolated = view.objects(&PODS, None).filter(|pod| is_isolated_by_default(pod));
         NeighbourScope { has_all, namespaces: isolated.map(|pod| pod.key.namespace().to_owned()).collect() }
     }
 
@@ -73,9 +74,7 @@ impl NeighbourScope {
         let concerned = if object.key.resource == NETWORK_POLICIES {
             self.has_all = true;
             None
-        } else if object.key.resource == PODS
-            && is_isolated(&object.meta.labels)
-            && !self.namespaces.contains(namespace)
+        } else if object.key.resource == PODS && is_isolated_by_default(object) && !self.namespaces.contains(namespace)
         {
             self.namespaces.insert(namespace.to_owned());
             // The first namespace also adds the members of networks.
@@ -109,6 +108,10 @@ pub fn of(pod: &Object) -> Option<Value> {
         "spec": {"containers": containers.collect::<Vec<_>>()},
         "status": {"podIPs": addresses},
     }))
+}
+
+fn is_isolated_by_default(pod: &Object) -> bool {
+    is_isolated(&pod.meta.labels) || pod.meta.labels.contains_key(PARENT_LABEL)
 }
 
 fn has_many_labels(pod: &Object) -> bool {
@@ -163,7 +166,7 @@ impl<'a> NeighbourLists<'a> {
             let selected = self.selected_keys.get_or_init(|| selected_keys(self.view));
             json::find_mut(&mut item, "metadata.labels")
                 .and_then(Value::as_object_mut)?
-                .retain(|key, _| selected.contains(key) || reads_label(key));
+                .retain(|key, _| selected.contains(key) || reads_label(key) || key == PARENT_LABEL);
         }
         Some(item)
     }

@@ -1,6 +1,7 @@
 //! Priority: sets a pod's priority from the class that it names, or from the cluster's default class.
+//! The pods of a preview yield to all others, whatever they name.
 
-use copepod_api::{RefusalCause, Resource, StatusResult, resource::PODS};
+use copepod_api::{RefusalCause, Resource, StatusResult, previews::POD_PRIORITY, resource::PODS};
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -26,6 +27,13 @@ struct Class {
 
 fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, pod: &mut Value) -> StatusResult<()> {
     if !write.is_new(&PODS) {
+        return Ok(());
+    }
+    if txn.view.preview(write.namespace()).is_some() {
+        if let Some(spec) = object(pod, "spec") {
+            set(spec, "priority", POD_PRIORITY);
+            set(spec, "preemptionPolicy", "Never");
+        }
         return Ok(());
     }
     let class = match find_text(pod, "spec.priorityClassName") {

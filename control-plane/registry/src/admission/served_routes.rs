@@ -36,13 +36,13 @@ fn recorded(object: &Value) -> Option<&str> {
 }
 
 /// Whether an update leaves alone all that gateways read.
-fn asks_for_the_same(write: &ObjectWrite<'_>, new: &Value) -> bool {
+pub(super) fn asks_for_the_same(write: &ObjectWrite<'_>, new: &Value) -> bool {
     let annotations = |object| map_at(object, "metadata.annotations").filter(|(name, _)| *name != CLAIM_ORDER);
     write.old.is_some_and(|old| at(old, "spec") == at(new, "spec") && annotations(old).eq(annotations(new)))
 }
 
 /// The cluster as it would be with the object. `None` for a malformed one, which validation rejects.
-fn with_object(txn: &WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> Option<(View, Key)> {
+pub(super) fn with_object(txn: &WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> Option<(View, Key)> {
     // No object can have the name that stands in for one that is yet to be generated.
     let name = find_text(object, "metadata.name").unwrap_or("-");
     let key = Key::new(write.entry.resource(), write.namespace(), name);

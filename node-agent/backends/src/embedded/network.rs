@@ -14,6 +14,7 @@ use copepod_api::{
     json::set_field,
     listening_ports::ListeningPorts,
     node::{mesh::NodeMeshInfo, ports::NodePortReport},
+    previews::PARENT_LABEL,
     service_cidrs,
 };
 use copepod_base::{addresses::outbound_ipv6, lock};
@@ -418,7 +419,8 @@ impl NetworkBackend for EmbeddedNetworkBackend {
         if self.known.lock().await.is_outdated {
             return Err(BackendError("the node has yet to take up the changed ServiceCIDRs".to_owned()));
         }
-        if pod.object.metadata.labels.as_ref().is_some_and(isolation::is_isolated) {
+        let labels = pod.object.metadata.labels.as_ref();
+        if labels.is_some_and(|labels| isolation::is_isolated(labels) || labels.contains_key(PARENT_LABEL)) {
             self.await_first_rules().await?;
         }
         let link = match self.permitted_link(pod, self.layout.is_dual_stack()).await {

@@ -4,9 +4,10 @@
 //! `peer_sets` keeps. So a pod that changes elsewhere touches no rule, and a pod that starts here no other pod.
 //! A policy is compiled once for all pods that give its named ports the same numbers.
 //!
-//! The pods of isolated Compose projects also get the rules of `projects`.
+//! The pods of isolated Compose projects also get the rules of `projects`, and those of previews a boundary.
 
 mod peer_sets;
+mod previews;
 mod projects;
 mod rehearsal;
 mod rules;
@@ -24,10 +25,11 @@ use copepod_api::{
     network_limits::{POLICY_LIMITS, policy_cost},
 };
 use copepod_interfaces::{ClusterNetworkState, PolicyPod, changed};
-use copepod_network::{DataPathChanges, NetworkLayout, PodIsolation, PolicyPeers, PolicyRules};
+use copepod_network::{DataPathChanges, NetworkLayout, PodBoundary, PodIsolation, PolicyPeers, PolicyRules};
 
 use self::{
     peer_sets::{PeerQuery, PeerSets},
+    previews::{BoundaryPart, PreviewScope},
     projects::DefaultRule,
     rehearsal::RehearsalBoundary,
     rules::PolicyScope,
@@ -49,6 +51,7 @@ pub struct PolicyCompiler {
     costs: [NamespaceCosts; 2],
     peers: PeerSets,
     defaults: BTreeMap<DefaultRule, Weak<Compiled>>,
+    previews: BTreeMap<(PreviewScope, BoundaryPart), Weak<Compiled>>,
     layout: NetworkLayout,
     /// The limit of all egress, if the cluster is a rehearsal.
     boundary: Option<RehearsalBoundary>,
@@ -83,6 +86,7 @@ impl PolicyCompiler {
             costs,
             peers,
             defaults,
+            previews: BTreeMap::new(),
             layout,
             boundary: None,
         }
@@ -138,6 +142,13 @@ impl PolicyCompiler {
             let concerned = self.attached.values().chain(listed).filter(|pod| namespaces.contains(&*pod.namespace));
             due.extend(concerned.flat_map(|pod| &pod.addresses));
         }
+
+        self.previews.retain(|(scope, _), _| !stale.iter().any(|key| **key == *scope.policy()));
+        if !stale.is_empty() || changed(&before.namespaces, &now.namespaces).next().is_some() {
+            let is_bounded = |pod: &&Arc<PolicyPod>| [before, now].iter().any(|it| it.preview_parent(pod).is_some());
+            due.extend(self.attached.values().chain(listed).filter(is_bounded).flat_map(|pod| &pod.addresses));
+        }
+
         for address in due {
             self.isolate(address, listed, now, changes);
         }
@@ -255,6 +266,33 @@ impl PolicyCompiler {
         compiled
     }
 
+    fn compile_boundary(
+        &mut self,
+        key: (PreviewScope, BoundaryPart),
+        cluster: &ClusterNetworkState,
+        changes: &mut DataPathChanges,
+    ) -> Arc<Compiled> {
+        if let Some(compiled) = self.previews.get(&key).and_then(Weak::upgrade) {
+            return compiled;
+        }
+
+        let (scope, part) = &key;
+        let name = scope.policy();
+        let fits = self.costs.iter().all(|costs| !costs.excess().contains_key(name.as_str()));
+        let policy = cluster.policies.get(&name).and_then(|policy| policy.spec.as_ref()).filter(|_| fits);
+
+        let mut queries = Vec::new();
+        let rules = scope.rules(*part, policy, &self.layout, &mut |query: &PeerQuery| {
+            queries.push(query.clone());
+            self.peers.acquire(query, cluster, changes)
+        });
+        let compiled = Arc::new(Compiled { rules: Arc::new(rules), queries });
+
+        self.previews.retain(|_, other| other.strong_count() > 0);
+        self.previews.insert(key, Arc::downgrade(&compiled));
+        compiled
+    }
+
     fn isolate(
         &mut self,
         address: IpAddr,
@@ -293,6 +331,14 @@ impl PolicyCompiler {
             && let Some(boundary) = &self.boundary
         {
             isolation.egress.get_or_insert_with(|| [Arc::new(boundary.default_rules())].into());
+        }
+        if let Some((pod, parent)) = pods.iter().find_map(|pod| Some((pod, cluster.preview_parent(pod)?))) {
+            let scope = PreviewScope { namespace: pod.namespace.clone(), parent: parent.to_owned() };
+            let parts = [BoundaryPart::Ingress, BoundaryPart::Egress, BoundaryPart::Outside]
+                .map(|part| self.compile_boundary((scope.clone(), part), cluster, changes));
+            let [ingress, egress, outside] = parts.each_ref().map(|compiled| compiled.rules.clone());
+            isolation.boundary = Some(PodBoundary { ingress, egress, outside });
+            used.extend(parts);
         }
         let isolation = Some(isolation).filter(|isolation| *isolation != PodIsolation::default());
         let (old, old_used) = match isolation.clone() {

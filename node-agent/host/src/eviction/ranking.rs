@@ -9,6 +9,8 @@
 
 use std::cmp::Reverse;
 
+use copepod_api::previews::POD_PRIORITY;
+
 use super::StarvedResource;
 use crate::thresholds::EvictionSignal;
 
@@ -37,7 +39,8 @@ pub fn victim<'a>(starved: &StarvedResource, candidates: &'a [EvictionCandidate]
 
     helpful.min_by_key(|candidate| {
         let excess = i128::from(candidate.used) - i128::from(candidate.allowance);
-        (excess <= 0, candidate.priority, Reverse(excess))
+        // Previews go first, even if they stay within their requests.
+        (candidate.priority > POD_PRIORITY, excess <= 0, candidate.priority, Reverse(excess))
     })
 }
 
@@ -124,6 +127,12 @@ mod tests {
             order.push(next);
         }
         order.join(" ")
+    }
+
+    #[test]
+    fn a_preview_goes_first_even_within_its_requests() {
+        let pods = [("greedy", 0, 800, 300), ("preview", POD_PRIORITY, 100, 200)];
+        assert_eq!(order(EvictionSignal::NodefsAvailable, MIB, [100, 99], &pods), "preview greedy");
     }
 
     #[test]

@@ -85,8 +85,11 @@ fn changes(dice: &mut StdRng) -> DataPathChanges {
         let service = dice.random_bool(0.7).then(|| Arc::new(service(&name, dice)));
         changes.services.insert(name.into(), service);
         let allowance = policy("d/p", vec![PolicyPeers::Pods(peer_set(dice))], dice.random_range(1..4));
-        let isolation =
-            PodIsolation { ingress: Some([allowance].into()), egress: dice.random::<bool>().then(BTreeSet::new) };
+        let isolation = PodIsolation {
+            ingress: Some([allowance].into()),
+            egress: dice.random::<bool>().then(BTreeSet::new),
+            boundary: None,
+        };
         changes.isolated.insert(pod(dice.random_range(1..4)), Some(isolation).filter(|_| dice.random()));
         changes.peers.entry(peer_set(dice)).or_default().insert(pod(dice.random_range(1..6)), dice.random());
     }
@@ -156,7 +159,10 @@ fn a_rejected_policy_allows_nothing_and_its_pods_stay_isolated() {
     let [good, bad] = [("d/good", 1), ("d/bad", 2)].map(|(name, n)| policy(name, vec![PolicyPeers::Everybody], n));
     let isolated = |first: &[Arc<PolicyRules>]| {
         let pods = [(1, first), (2, std::slice::from_ref(&good))].map(|(last, policies)| {
-            (pod(last), Some(PodIsolation { ingress: Some(policies.iter().cloned().collect()), egress: None }))
+            (
+                pod(last),
+                Some(PodIsolation { ingress: Some(policies.iter().cloned().collect()), ..PodIsolation::default() }),
+            )
         });
         DataPathChanges { isolated: pods.into(), ..Default::default() }
     };

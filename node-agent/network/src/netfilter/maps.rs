@@ -43,7 +43,11 @@ pub const PRIVATE_NUMBERS: &str = "private_numbers";
 /// The addresses of all nodes, however their pods are reached.
 pub const NODE_ADDRESSES: &str = "node_addresses";
 
-pub const MAPS: [NftMap<'static>; 29] = [
+/// The pods that have a boundary, and their chains.
+pub const BOUNDED_IN: &str = "bounded_in";
+pub const BOUNDED_OUT: &str = "bounded_out";
+
+pub const MAPS: [NftMap<'static>; 31] = [
     map(ALL_PORTS, &[Destination], MapData::Verdict),
     map(ALL_PORTS_ENDPOINTS, &[Destination, Random(0)], MapData::AddressAndPort),
     map("services", SERVICE_KEY, MapData::Verdict),
@@ -70,6 +74,8 @@ pub const MAPS: [NftMap<'static>; 29] = [
     map(NODE_ADDRESSES, &[Source], MapData::Membership),
     map("isolated_in", &[Destination], MapData::Verdict),
     map("isolated_out", &[Source], MapData::Verdict),
+    map(BOUNDED_IN, &[Destination], MapData::Verdict),
+    map(BOUNDED_OUT, &[Source], MapData::Verdict),
     map("hairpins", &[Source, Destination], MapData::Membership),
     // The addresses from which other nodes send through the tunnel, and send probes.
     map("nodes", &[Source], MapData::Membership),

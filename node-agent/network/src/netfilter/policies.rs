@@ -12,13 +12,15 @@ use copepod_primitives::cidr::{IpFamily, IpNet};
 
 use crate::{
     netfilter::{
+        base_chains::refused,
         elements::{DynamicRuleset, ElementValue, KeyPart, name_by_content},
         expressions::{
-            NftCompare::NotEqual,
+            NftCompare::{Equal, NotEqual},
             NftRule, NftVerdict,
             PacketField::{self, Destination, OriginalDestination, Port, Source},
         },
         intervals::without,
+        maps::{BOUNDED_IN, BOUNDED_OUT, NODE_ADDRESSES},
     },
     services::Protocol,
 };
@@ -28,16 +30,28 @@ use crate::{
 pub struct PodIsolation {
     pub ingress: Option<BTreeSet<Arc<PolicyRules>>>,
     pub egress: Option<BTreeSet<Arc<PolicyRules>>>,
+    pub boundary: Option<PodBoundary>,
+}
+
+/// The most that a pod may do, whatever its policies allow (`boundaries.rs`). Nodes can always connect to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodBoundary {
+    pub ingress: Arc<PolicyRules>,
+    pub egress: Arc<PolicyRules>,
+    /// Further destinations, which never include a node.
+    pub outside: Arc<PolicyRules>,
 }
 
 impl PodIsolation {
     pub fn policies(&self) -> impl Iterator<Item = &Arc<PolicyRules>> {
-        self.ingress.iter().chain(&self.egress).flatten()
+        let of_boundary = self.boundary.iter().flat_map(|it| [&it.ingress, &it.egress, &it.outside]);
+        self.ingress.iter().chain(&self.egress).flatten().chain(of_boundary)
     }
 
     /// Whether the pod's queries for names outside the cluster are passed on. Data can leave in such names.
     pub fn resolves_outside_names(&self) -> bool {
         self.egress.as_ref().is_none_or(|policies| policies.iter().any(|policy| policy.allows_dns))
+            && self.boundary.as_ref().is_none_or(|boundary| boundary.outside.allows_dns)
     }
 }
 
@@ -136,15 +150,34 @@ pub fn isolation_rules(
     usable: impl Fn(&Arc<PolicyRules>) -> bool,
 ) -> DynamicRuleset {
     let (mut ruleset, family) = (DynamicRuleset::default(), IpFamily::of(pod));
+    let rule = || NftRule::new(family);
+    let jump = |rules: &Arc<PolicyRules>| {
+        let chain = rules.chains[family as usize].clone();
+        (!rules.allowed.is_empty() && usable(rules)).then(|| rule().verdict(&NftVerdict::Jump(chain)))
+    };
+    let mut add = |map, prefix, rules| {
+        let name = ruleset.add_chain(prefix, rules);
+        ruleset.elements.entry(map).or_default().insert(vec![KeyPart::Address(pod)], ElementValue::Goto(name));
+    };
+
     for (map, prefix, policies) in
         [("isolated_in", "in", &isolation.ingress), ("isolated_out", "out", &isolation.egress)]
     {
         let Some(policies) = policies else { continue };
-        let policies = policies.iter().filter(|rules| !rules.allowed.is_empty() && usable(rules));
-        let jumps = policies
-            .map(|rules| NftRule::new(family).verdict(&NftVerdict::Jump(rules.chains[family as usize].clone())));
-        let name = ruleset.add_chain(prefix, jumps.chain([NftRule::new(family).drop()]).collect());
-        ruleset.elements.entry(map).or_default().insert(vec![KeyPart::Address(pod)], ElementValue::Goto(name));
+        add(map, prefix, policies.iter().filter_map(jump).chain([rule().drop()]).collect());
+    }
+
+    if let Some(boundary) = &isolation.boundary {
+        let from_node = rule().in_set(&[Source], NODE_ADDRESSES).verdict(&NftVerdict::Accept);
+        add(BOUNDED_IN, "in", jump(&boundary.ingress).into_iter().chain([from_node, rule().drop()]).collect());
+
+        // Connections are refused instead of dropped, so that an application does not hang while it sends mail.
+        let mut egress = Vec::from_iter(jump(&boundary.egress));
+        egress.extend(refused(&rule().fib_local(Destination, Equal)));
+        egress.extend(refused(&rule().in_set(&[Destination], NODE_ADDRESSES)));
+        egress.extend(jump(&boundary.outside));
+        egress.extend(refused(&rule()));
+        add(BOUNDED_OUT, "out", egress);
     }
     ruleset
 }

@@ -21,6 +21,7 @@ use crate::{
     error::NetworkError,
     netfilter::{
         base_chains::{self, BaseChainParams, ChainHook, NftChain, TABLE},
+        boundaries,
         composed_ruleset::{ComposedRuleset, RulesetChange},
         conntrack,
         elements::{ChainRules, DynamicRuleset, ElementKey, ElementValue, KeyPart, MapElements},
@@ -250,6 +251,7 @@ fn chains(params: &BaseChainParams) -> Vec<NftChain> {
     chains.extend(uplink_guard::chains(params));
     chains.extend(private_ports::chains(params));
     chains.extend(link_local::chains(params));
+    chains.extend(boundaries::chains(params));
     chains
 }
 

@@ -57,6 +57,13 @@ pub fn enable_at(link: &str) -> Result<(), NetworkError> {
     settings.try_for_each(|name| links::set(&format!("{SETTINGS}/{link}/{name}"), "0"))
 }
 
+/// Without IPv6 rules, a pod could bypass its boundary through the link-local address of its node.
+pub fn disable_at(link: &str) -> Result<(), NetworkError> {
+    let setting = format!("{SETTINGS}/{link}/disable_ipv6");
+    // The setting is missing if the kernel has no IPv6, or the link's MTU is too small for it.
+    if fs::exists(&setting).unwrap_or(true) { links::set(&setting, "1") } else { Ok(()) }
+}
+
 pub async fn add_address(handle: &Handle, link: u32, address: Ipv6Addr) -> Result<(), NetworkError> {
     let mut adding = handle.address().add(link, IpAddr::V6(address), 128).replace();
     adding.message_mut().header.flags = AddressHeaderFlags::Nodad;

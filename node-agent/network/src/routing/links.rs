@@ -81,7 +81,7 @@ pub async fn attach(
     let name = name_of(pod);
     let failed = |what: &'static str| move |error: rtnetlink::Error| NetworkError::netlink(what, error);
     let namespace = File::open(netns).map_err(|error| NetworkError::io(netns.display(), error))?;
-    let enable_ipv6 = || ipv6_address.map_or(Ok(()), |_| ipv6::enable_at(&name));
+    let set_ipv6 = || if ipv6_address.is_some() { ipv6::enable_at(&name) } else { ipv6::disable_at(&name) };
     let mut is_whole = index_of(handle, &name).await?.is_some();
     if is_whole && !inside(&namespace, address, ipv6_address).await? {
         // The other end is in a former namespace, which may be about to be removed together with the link.
@@ -92,12 +92,12 @@ pub async fn attach(
         let made = handle.link().add(pair(&name, namespace.as_raw_fd(), mtu)).execute().await;
         made.map_err(failed("creating the pod's veth pair"))?;
         // Before the link has a carrier, which starts the detection of duplicate addresses.
-        enable_ipv6()?;
+        set_ipv6()?;
         if !inside(&namespace, address, ipv6_address).await? {
             return Err(NetworkError::Other(format!("the peer of veth {name} is missing")));
         }
     }
-    enable_ipv6()?;
+    set_ipv6()?;
 
     // A new link is up and has its address, but an existing one may have been changed.
     if is_whole {

@@ -37,7 +37,7 @@ fn one_address_leads_to_each_new_pod_on_all_ports_and_through_its_policies() {
     assert_eq!([client.space.tcp(address), datagram()], [answer("new"), answer("new")]);
 
     let nobody = [Arc::new(PolicyRules::new("d/p".into(), true, Vec::new()))];
-    let isolation = PodIsolation { ingress: Some(nobody.into()), egress: None };
+    let isolation = PodIsolation { ingress: Some(nobody.into()), ..PodIsolation::default() };
     let isolated = [(new.address.into(), Some(isolation))].into();
     two.services_and_policies(&[], DataPathChanges { isolated, ..DataPathChanges::default() });
     assert!(!client.space.tcp_soon(address).contains(" to "));

@@ -36,7 +36,7 @@ fn isolated(pods: &[(&NetnsPod, Allowed<'_>, Allowed<'_>)]) -> DataPathChanges {
         let [ingress, egress] = [(ingress, true), (egress, false)].map(|(all, is_ingress)| {
             all.map(|all| [Arc::new(PolicyRules::new("d/p".into(), is_ingress, all.to_vec()))].into())
         });
-        changes.isolated.insert(pod.address.into(), Some(PodIsolation { ingress, egress }));
+        changes.isolated.insert(pod.address.into(), Some(PodIsolation { ingress, egress, boundary: None }));
     }
     changes
 }

@@ -43,7 +43,7 @@ pub fn namespace_peers(namespace: &str, layout: &NetworkLayout, sets: &mut FindS
     peers
 }
 
-fn pods_in(namespaces: PeerNamespaces, sets: &mut FindSets<'_>) -> Vec<PolicyPeers> {
+pub fn pods_in(namespaces: PeerNamespaces, sets: &mut FindSets<'_>) -> Vec<PolicyPeers> {
     let query = PeerQuery { namespaces, pods: LabelSelector::everything(), named_port: None };
     sets(&query).into_iter().map(|(name, _)| PolicyPeers::Pods(name)).collect()
 }

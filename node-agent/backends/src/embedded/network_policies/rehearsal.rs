@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use copepod_api::cidr::{self, IpNet, Ipv6PodRange};
+use copepod_api::cidr::{IpNet, Ipv6PodRange};
 use copepod_interfaces::ClusterNetworkState;
 use copepod_network::{AllowedTraffic, PolicyPeers, PolicyPorts, PolicyRules};
 
+use super::rules::blocks_within;
 use crate::embedded::services::protocol;
 
 /// The destinations that the pods of a rehearsal may reach.
@@ -68,23 +69,6 @@ impl RehearsalBoundary {
         confined.retain(|traffic| !traffic.peers.is_empty());
         confined
     }
-}
-
-/// Returns the intersection of address blocks with `bounds`.
-fn blocks_within(peers: &[PolicyPeers], bounds: IpNet) -> Vec<PolicyPeers> {
-    let blocks = peers.iter().filter_map(|peers| match peers {
-        PolicyPeers::Everybody => Some(PolicyPeers::Block { range: bounds, except: Vec::new() }),
-        PolicyPeers::Block { range, except } if cidr::overlap(*range, bounds) => {
-            let range = if bounds.contains(range) { *range } else { bounds };
-            if except.iter().any(|except| except.contains(&range)) {
-                return None;
-            }
-            let except = except.iter().copied().filter(|except| range.contains(except)).collect();
-            Some(PolicyPeers::Block { range, except })
-        }
-        PolicyPeers::Block { .. } | PolicyPeers::Pods(_) | PolicyPeers::ViaPublishedPort { .. } => None,
-    });
-    blocks.collect()
 }
 
 fn includes(range: &PolicyPorts, port: &PolicyPorts) -> bool {

@@ -108,6 +108,23 @@ pub fn allows_dns(spec: &NetworkPolicySpec) -> bool {
     })
 }
 
+/// Returns the intersection of address blocks with `bounds`.
+pub fn blocks_within(peers: &[PolicyPeers], bounds: cidr::IpNet) -> Vec<PolicyPeers> {
+    let blocks = peers.iter().filter_map(|peers| match peers {
+        PolicyPeers::Everybody => Some(PolicyPeers::Block { range: bounds, except: Vec::new() }),
+        PolicyPeers::Block { range, except } if cidr::overlap(*range, bounds) => {
+            let range = if bounds.contains(range) { *range } else { bounds };
+            if except.iter().any(|except| except.contains(&range)) {
+                return None;
+            }
+            let except = except.iter().copied().filter(|except| range.contains(except)).collect();
+            Some(PolicyPeers::Block { range, except })
+        }
+        PolicyPeers::Block { .. } | PolicyPeers::Pods(_) | PolicyPeers::ViaPublishedPort { .. } => None,
+    });
+    blocks.collect()
+}
+
 /// A missing or empty selector matches everything. One that cannot be parsed is `None` and matches nothing, because an unknown
 /// rule must not allow anything.
 pub(super) fn selector(selector: Option<&v1::LabelSelector>) -> Option<LabelSelector> {

@@ -272,3 +272,64 @@ fn a_project_admits_its_namespace_and_networks_unless_the_user_has_a_policy() {
     let narrowed = "0.0.0.0/0-10.244.0.0/16@tcp80-80 0@tcp80-80 1+2@tcp80-80 3 published@tcp80-80";
     assert_eq!(admitted_by_project(Some(open)), narrowed);
 }
+
+/// Describes the boundary of a preview's pod. The pods 1 and 2 are the preview's, 3 is the parent's and 4 production's.
+fn boundary(changes: &DataPathChanges) -> String {
+    let boundary = changes.isolated[&IpAddr::from([10, 244, 0, 1])].as_ref().unwrap().boundary.as_ref().unwrap();
+    let text = |rules: &PolicyRules| {
+        let all = rules.allowed.iter().flat_map(|it| it.peers.iter().map(|peers| said(peers, it, changes)));
+        all.filter(|peers| !peers.is_empty()).collect::<Vec<_>>().join(", ")
+    };
+    format!("in[{}] out[{}] outside[{}]", text(&boundary.ingress), text(&boundary.egress), text(&boundary.outside))
+}
+
+fn with_preview(policy: &str, egress: Value) -> ClusterNetworkState {
+    let mut cluster = ClusterNetworkState::default();
+    put_pods(&mut cluster, "here", &[pod("pr", "web", 1, 80)]);
+    put_pods(&mut cluster, "there", &[pod("pr", "db", 2, 80), pod("staging", "mail", 3, 80), pod("prod", "db", 4, 80)]);
+    let labels = json!({copepod_api::previews::PARENT_LABEL: "staging"});
+    cluster.namespaces.insert("pr".into(), parsed(json!({"metadata": {"labels": labels}})));
+    let spec = json!({"podSelector": {}, "ingress": [{}], "egress": egress});
+    cluster.policies.insert(policy.into(), parsed(json!({"metadata": {}, "spec": spec})));
+    cluster
+}
+
+#[test]
+fn only_the_policy_of_the_parent_widens_the_boundary_of_a_preview() {
+    let of = |policy, egress| boundary(&policies(&with_preview(policy, egress), &[]));
+    for policy in ["pr/previews", "staging/other", "prod/previews"] {
+        assert_eq!(of(policy, json!([{}])), "in[1+2] out[1+2] outside[]", "{policy}");
+    }
+
+    let to = |peer: Value| of("staging/previews", json!([{"to": [peer]}]));
+    let block = |cidr: &str| to(json!({"ipBlock": {"cidr": cidr}}));
+    assert_eq!(to(json!({"podSelector": {}})), "in[1+2] out[1+2, 3] outside[]");
+    assert_eq!(block("192.0.2.0/24"), "in[1+2] out[1+2] outside[192.0.2.0/24]");
+    assert_eq!(block("192.0.2.1/32"), "in[1+2] out[1+2, 192.0.2.1/32] outside[]");
+    assert_eq!(block("10.244.0.0/24"), "in[1+2] out[1+2] outside[]");
+    assert!(block("0.0.0.0/0").contains("outside[0.0.0.0/0-10.244.0.0/16-10.96."), "{}", block("0.0.0.0/0"));
+}
+
+#[test]
+fn the_boundary_of_a_preview_follows_the_policy_of_its_parent() {
+    let open = with_preview("staging/previews", json!([{}]));
+    let closed = ClusterNetworkState { policies: Default::default(), ..open.clone() };
+
+    let mut compiler = PolicyCompiler::new("here".into(), NetworkLayout::default());
+    let mut before = &ClusterNetworkState::default();
+    for (now, is_open) in [(&closed, false), (&open, true), (&closed, false)] {
+        let mut changes = DataPathChanges::default();
+        compiler.update(before, now, &mut changes);
+        before = now;
+
+        assert_eq!(boundary(&changes).ends_with("outside[]"), !is_open);
+        assert!(changes.isolated.values().flatten().all(|pod| pod.resolves_outside_names() == is_open));
+    }
+}
+
+#[test]
+fn a_pod_of_a_preview_is_bounded_before_its_node_knows_the_namespace() {
+    let mut pod = PolicyPod::of(&pod("pr", "web", 1, 80));
+    pod.labels.insert(copepod_api::previews::PARENT_LABEL.into(), "staging".into());
+    assert_eq!(boundary(&policies(&ClusterNetworkState::default(), &[pod])), "in[1] out[1] outside[]");
+}

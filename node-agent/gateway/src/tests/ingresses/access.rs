@@ -327,3 +327,33 @@ async fn client_certificates_hold_for_the_whole_host() {
         .await;
     assert!(site.get("a.test/open").await == "500" && site.warnings("main").contains("has other auth-tls annotations"));
 }
+
+#[tokio::test]
+async fn a_preview_answers_only_with_its_password_and_never_learns_it() {
+    use copepod_api::previews::{HOST_ANNOTATION, PARENT_LABEL};
+
+    let mut site = Site::start().await;
+    let metadata = json!({"labels": {PARENT_LABEL: "staging"}, "annotations": {HOST_ANNOTATION: "a.test"}});
+    site.store(copepod_api::resource::NAMESPACES, "/default", Some(json!({"metadata": metadata})));
+    site.secret("staging/previews", &[("password", "right")]);
+
+    for (annotations, expected) in [
+        (&[][..], "web /"),
+        (&["rewrite-target=/seen$http_authorization"], "web /seen"),
+        (&["permanent-redirect=https://b.test/"], "301 https://b.test/"),
+        (&["allowlist-source-range=127.0.0.1"], "web /"),
+    ] {
+        site.apply("main", ingress("a.test / web", annotations)).await;
+        assert_eq!(site.get("a.test/").await, "401", "{annotations:?}");
+
+        for (pair, expected) in [("preview:wrong", "401"), ("preview:right", expected)] {
+            let asked = request("GET /", "a.test", &[&password(pair)], "");
+            let answer = ask_on(site.gateway.connect().await, &asked).await;
+            assert_eq!(outcome(&answer), expected, "{annotations:?}");
+            assert!(!answer.contains(&BASE64_STANDARD.encode(pair)), "{answer}");
+        }
+    }
+
+    site.apply("main", with_tls(ingress("a.test / web", &[]))).await;
+    assert!(site.get("a.test/").await.starts_with("308 https://a.test"));
+}
