@@ -44,6 +44,8 @@ pub enum HazardKind {
     ReplacesCertificates,
     OtherCluster,
     Reverts,
+    UntestedCode,
+    OtherBuild,
     Unchecked,
 }
 

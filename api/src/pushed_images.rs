@@ -29,7 +29,7 @@ pub const PIN_OF: &str = "copepod.io/pin-of";
 /// The annotation of a pin that `apply --build` has pushed: the time of its last push.
 pub const BUILT_AT: &str = "copepod.io/built-at";
 
-/// The annotation `MANIFEST:COMMIT` of a tag: the Git commit at which `image push` ran, which is empty outside a checkout.
+/// The annotation `MANIFEST:COMMIT` of a tag or pin: the Git commit of its last push, which is empty outside a checkout.
 /// It has no meaning once the tag has another manifest.
 pub const PUSHED_FROM: &str = "copepod.io/pushed-from";
 
@@ -364,6 +364,8 @@ pub enum ImageContentOperation {
     Rebuild,
     /// The body is a list of pull Secrets. Each line of the answer is a `BasePullReport`.
     PullBase { hint: BaseImageHint },
+    /// Seals an image that was pushed to the namespace `source`. The answer is its size. Needs `Gate::PromotedImages`.
+    Link { source: String, manifest: String },
 }
 
 #[cfg(test)]

@@ -80,6 +80,9 @@ pub struct ReleaseSpec {
     /// The commit that its pushed images came from, if that is not `commit`. It is empty if they came without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_commit: Option<String>,
+    /// For a promotion: the namespace that its `builds` were taken from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub images_from: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub note: String,
     /// It applies only some files of the project. The other objects are listed without a step.
@@ -225,6 +228,9 @@ pub struct ReleaseOrder {
     /// The names of the `images` that were pushed only as pins. The rollout moves their tags.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub built: BTreeSet<String>,
+    /// Where the `built` images were taken from, if this is a promotion. Needs `Gate::PromotedImages`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub images_from: Option<ImageOrigin>,
     /// By complete name: the digests that the client has had resolved. Other tags keep their pins.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub digests: BTreeMap<String, String>,
@@ -236,6 +242,15 @@ pub struct ReleaseOrder {
     /// The release to restore. The transaction may have objects, which are that release's
     /// source converted with the current variables.
     pub rollback_to: Option<u64>,
+}
+
+/// The source of promoted images.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageOrigin {
+    pub namespace: String,
+    /// The commit that the images were built from.
+    pub commit: String,
 }
 
 impl Release {
@@ -297,6 +312,15 @@ impl ReleaseSpec {
     /// Returns the commit of the code that it runs.
     pub fn code_commit(&self) -> &str {
         self.image_commit.as_deref().unwrap_or(&self.commit)
+    }
+
+    /// Returns how an apply gets its images again, such as " with --build", or nothing.
+    pub fn image_flag(&self) -> String {
+        match self.images_from.as_str() {
+            "" if self.builds.is_empty() => String::new(),
+            "" => " with --build".to_owned(),
+            namespace => format!(" with --images-from {namespace}"),
+        }
     }
 
     pub fn images(&self) -> impl Iterator<Item = &str> {

@@ -28,6 +28,7 @@ mod resources;
 mod secret_values;
 mod security;
 mod seed_pods;
+pub mod service_images;
 pub mod service_variables;
 mod site_labels;
 mod tmpfs;
@@ -225,6 +226,13 @@ fn enabled_services(model: &ComposeModel) -> Checked<Vec<&YamlNode>> {
     }
 }
 
+fn image_of(model: &ComposeModel, service: &YamlNode) -> String {
+    match service.text_at("image") {
+        Ok(Some(image)) => image.to_owned(),
+        _ => format!("{}-{}", model.name, service.key.to_lowercase()),
+    }
+}
+
 impl<'a> Project<'a> {
     /// `None` for a service that runs in the pod of another.
     fn pod(&mut self, service: &'a YamlNode) -> Checked<Option<Pod<'a>>> {
@@ -305,10 +313,7 @@ impl<'a> Project<'a> {
 
     /// Returns the name of a service's image. The default is the name that `docker compose build` gives.
     fn image_of(&self, service: &YamlNode) -> String {
-        match service.text_at("image") {
-            Ok(Some(image)) => image.to_owned(),
-            _ => format!("{}-{}", self.model.name, service.key.to_lowercase()),
-        }
+        image_of(self.model, service)
     }
 
     /// Returns whether an image was pushed to the namespace, or was just built for it.

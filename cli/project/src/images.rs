@@ -123,16 +123,19 @@ impl ImageDigests {
     }
 
     /// Returns the volumes and health checks that images declare. Images are left out if the server cannot say.
+    /// `elsewhere` returns the namespace and the reference of an image that is still in another namespace.
     pub(crate) fn metadata(
         &self,
         namespace: &str,
         images: &BTreeSet<String>,
         live: &[Value],
+        elsewhere: &dyn Fn(&str) -> Option<(String, String)>,
         facts: &ProjectFacts,
     ) -> Decided<MetadataByImage> {
         let reference =
             |image: &String| self.pinned(image).or_else(|| pushed_pin(image, live)).unwrap_or(image.clone());
-        let answers = facts.image_metadata.get_all(images.iter().map(|it| (namespace.to_owned(), reference(it))))?;
+        let place = |image: &String| elsewhere(image).unwrap_or_else(|| (namespace.to_owned(), reference(image)));
+        let answers = facts.image_metadata.get_all(images.iter().map(place))?;
         Ok(images
             .iter()
             .zip(answers)

@@ -67,6 +67,7 @@ fn spec() -> Value {
         "user": text("Who made it. Its objects are written with this user's permissions."),
         "commit": text("The Git commit of the files, with -dirty if they differed from it."),
         "imageCommit": text("The Git commit that its pushed images came from, if that is another one."),
+        "imagesFrom": text("For a promotion: the namespace that its built images were taken from."),
         "note": text("Which variables it sets or unsets."),
         "partial": field("boolean", "Whether it applies only some files of the project."),
         "objects": {"type": "array", "items": object, "description": "The objects that belong to it."},

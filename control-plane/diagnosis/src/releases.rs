@@ -75,7 +75,7 @@ fn finding(object: &Object, release: &Release, history: &ReleaseHistory) -> Opti
         ReleasePhase::Progressing => (Cause::Waiting, "is being rolled out", "if it is stuck, apply a fix".to_owned()),
         ReleasePhase::RolledBack => (Cause::RolledBack, "was rolled back", "apply a fix".to_owned()),
         ReleasePhase::Failed if status.rolled_out_at.is_none() => {
-            let flag = if spec.builds.is_empty() { "" } else { " with --build" };
+            let flag = spec.image_flag();
             (
                 Cause::JobFailed,
                 "has failed before its rollout",

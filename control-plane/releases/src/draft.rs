@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{
-    CollectMap, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
+    CollectMap, Gate, Key, Patch, Request, RequestAction, RequestTarget, Status, StatusResult,
     compose::{PROJECT_LABEL, SERVICE_LABEL},
     releases::{
-        MIGRATION, RELEASE_CONFLICT, ReleaseCause, ReleaseOrder, ReleaseSpec, ReleasedObject, content::ReleaseContent,
-        is_record,
+        ImageOrigin, MIGRATION, RELEASE_CONFLICT, ReleaseCause, ReleaseOrder, ReleaseSpec, ReleasedObject,
+        content::ReleaseContent, is_record,
     },
     resource::JOBS,
     validation::names,
@@ -43,6 +43,7 @@ impl ReleaseDraft {
     pub fn of_apply(view: &View, order: ReleaseOrder, requests: Vec<Request>) -> StatusResult<ReleaseDraft> {
         check(&order)?;
         let partial = order.partial;
+        let origin = checked_origin(view, &order)?;
         let ReleaseOrder { namespace, project, commit, note, based_on, images: chosen, built, digests, source, .. } =
             order;
         let history = CachedHistory::new(crate::history(view, &namespace, &project));
@@ -82,10 +83,18 @@ impl ReleaseDraft {
             content.deletions.retain(|(target, _)| !kept_access::is_kept_object(view, &history, &target.key()));
         }
         let builds = crate::pushed_tags::before_builds(view, &namespace, &built);
-        let spec = ReleaseSpec { project, cause, commit, note, partial, builds, ..ReleaseSpec::default() };
+        let mut spec = ReleaseSpec { project, cause, commit, note, partial, builds, ..ReleaseSpec::default() };
+
+        // The plan of a promotion comes before its images are linked.
+        let may_lack_images = origin.is_some() && content.options.dry_run;
+        if let Some(origin) = origin {
+            spec.images_from = origin.namespace;
+            spec.image_commit = Some(origin.commit).filter(|commit| *commit != spec.commit);
+        }
         let mut draft = ReleaseDraft { n_sent, ..ReleaseDraft::new(namespace, history, spec, content, members) };
         draft.follow_earlier_releases(view);
-        match draft.lost_image(view).filter(|lost| chosen.values().any(|manifest| lost.ends_with(manifest))) {
+        let lost = draft.lost_image(view).filter(|_| !may_lack_images);
+        match lost.filter(|lost| chosen.values().any(|manifest| lost.ends_with(manifest))) {
             None => Ok(draft),
             Some(lost) => Err(Status::new(
                 409,
@@ -258,13 +267,22 @@ fn check(order: &ReleaseOrder) -> StatusResult<()> {
     for (field, name) in [("namespace", &order.namespace), ("project", &order.project)] {
         names::dns_label(name).map_err(|why| Status::bad_request(format!("release.{field}: {why}")))?;
     }
-    for (field, text) in [("commit", &order.commit), ("note", &order.note)] {
+    let image_commit = order.images_from.as_ref().map(|origin| ("imagesFrom.commit", &origin.commit));
+    for (field, text) in [("commit", &order.commit), ("note", &order.note)].into_iter().chain(image_commit) {
         if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
             let why = format!("release.{field}: must be at most {TEXT_BYTES_MAX} bytes of printable characters");
             return Err(Status::bad_request(why));
         }
     }
     Ok(())
+}
+
+fn checked_origin(view: &View, order: &ReleaseOrder) -> StatusResult<Option<ImageOrigin>> {
+    let Some(origin) = &order.images_from else { return Ok(None) };
+
+    view.level().require(Gate::PromotedImages, "release.imagesFrom").map_err(Status::bad_request)?;
+    names::dns_label(&origin.namespace).map_err(|why| Status::bad_request(format!("release.imagesFrom: {why}")))?;
+    Ok(Some(origin.clone()))
 }
 
 pub(crate) fn member(target: &RequestTarget, manifest: Value) -> Member {

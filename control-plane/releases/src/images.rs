@@ -95,7 +95,8 @@ pub fn pushed_source(view: &View, namespace: &str, reference: &str) -> Option<Ar
 pub fn inherited_commit(view: &View, namespace: &str, history: &ReleaseHistory, spec: &ReleaseSpec) -> Option<String> {
     let pins: Vec<&str> = spec.images().filter(|image| pushed_images::unpinned(image).is_some()).collect();
     if pins.is_empty() || !spec.builds.is_empty() {
-        return None;
+        // Only a promotion states the commit.
+        return spec.image_commit.clone();
     }
 
     let has = |release: &Release, pin: &str| release.spec.images().any(|image| image == pin);

@@ -190,6 +190,9 @@ fn carry_out(
             }
             json!(blobs.seal(namespace, &manifest)?)
         }
+        ImageContentOperation::Link { source, manifest } => {
+            json!(blobs.link_image(namespace, &source, &manifest.parse()?)?)
+        }
         ImageContentOperation::Volumes { manifest, .. } => {
             json!(blobs.metadata(namespace, &manifest.unwrap_or_default().parse()?)?)
         }

@@ -12,6 +12,7 @@ pub mod login;
 mod loopback_registry;
 mod pieces;
 mod progress;
+pub mod promotion;
 pub mod push;
 pub mod source;
 mod staging;

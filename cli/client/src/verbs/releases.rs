@@ -158,7 +158,10 @@ fn change(release: &Release) -> String {
     // Workloads that were applied separately may run different digests of one tag.
     let mut pins: BTreeSet<(String, String)> = pushes::pins(pinned).into_iter().collect();
     pins.extend(pulled.map(|(image, digest)| (image.to_owned(), digest.to_owned())));
-    let images: String = pins.into_iter().map(short).collect();
+    let mut images: String = pins.into_iter().map(short).collect();
+    if !spec.images_from.is_empty() {
+        images.push_str(&format!(" from {}", spec.images_from));
+    }
     match spec.cause {
         ReleaseCause::Apply if spec.image_commit.is_some() && !spec.commit.is_empty() => {
             format!("apply{images} with the files of {}", short_commit(&spec.commit))

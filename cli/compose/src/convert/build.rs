@@ -8,7 +8,7 @@ use std::{
 use copepod_api::compose::lifecycle::Ulimit;
 
 use super::{Project, placement, resources, ulimits};
-use crate::{BuildRecipe, Checked, ComposeBuild, tree::YamlNode};
+use crate::{BuildRecipe, Checked, ComposeBuild, ComposeHost, tree::YamlNode};
 
 pub(super) fn add(project: &mut Project, service: &YamlNode, image: &str) -> Checked {
     let Some(build) = service.get("build") else { return Ok(()) };
@@ -92,7 +92,7 @@ fn recipe(project: &Project, service: &YamlNode, build: &YamlNode, image: &str) 
         dockerfile,
         input,
         target: build.text_at("target")?.map(str::to_owned),
-        variables: values(project, build, "args")?,
+        variables: values(project.host, build, "args")?,
         contexts,
         flags: flags(project, build)?,
         pulls: build.flag("pull", false)?,
@@ -108,7 +108,7 @@ fn recipe(project: &Project, service: &YamlNode, build: &YamlNode, image: &str) 
 /// Returns the flags that Docker, Podman and Buildah all take, and that affect no other build.
 fn flags(project: &Project, build: &YamlNode) -> Checked<Vec<String>> {
     let mut flags = Vec::new();
-    flags.extend(values(project, build, "labels")?.iter().map(|(name, value)| format!("--label={name}={value}")));
+    flags.extend(values(project.host, build, "labels")?.iter().map(|(name, value)| format!("--label={name}={value}")));
     flags.extend(build.text_at("network")?.map(|network| format!("--network={network}")));
     flags.extend(build.flag("no_cache", false)?.then(|| "--no-cache".to_owned()));
     flags.extend(build.texts("ssh")?.iter().map(|agent| format!("--ssh={agent}")));
@@ -140,11 +140,10 @@ fn flags(project: &Project, build: &YamlNode) -> Checked<Vec<String>> {
 }
 
 /// An entry without a value takes that of the variable with its name, and is left out if there is none.
-fn values(project: &Project, build: &YamlNode, key: &str) -> Checked<BTreeMap<String, String>> {
+pub(super) fn values(host: &dyn ComposeHost, build: &YamlNode, key: &str) -> Checked<BTreeMap<String, String>> {
     let mut values = BTreeMap::new();
     for entry in build.entries(key)? {
-        let value =
-            if entry.is_null() { entry.file.variable(&entry.key, project.host) } else { Some(entry.text()?.into()) };
+        let value = if entry.is_null() { entry.file.variable(&entry.key, host) } else { Some(entry.text()?.into()) };
         values.extend(value.map(|value| (entry.key.to_string(), value)));
     }
     Ok(values)
@@ -182,9 +181,13 @@ fn context_service<'a>(project: &Project<'a>, entry: &YamlNode) -> Checked<Optio
     service.map(Some).ok_or_else(|| entry.message(format!("service {name} is not defined")))
 }
 
+pub(super) fn is_url(text: &str) -> bool {
+    text.contains("://") || text.starts_with("git@")
+}
+
 /// Returns a URL as it is, and a path in its absolute form.
 fn place(project: &Project, at: &YamlNode, text: &str) -> Checked<String> {
-    if text.contains("://") || text.starts_with("git@") {
+    if is_url(text) {
         return Ok(text.to_owned());
     }
     at.resolve(text, project.host).map(|path| path.display().to_string())

@@ -71,6 +71,9 @@ pub struct ProjectRecording {
     pub file_senders: SenderMarks,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub variable_senders: SenderMarks,
+    /// For a promotion: `SERVICE/NAME` of each build argument or setting whose value in the image is not the recorded one.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub foreign_build_inputs: BTreeSet<String>,
 }
 
 /// By a name that is the same in every checkout: values of `ContentSender::mark`.
@@ -150,6 +153,7 @@ impl ProjectRecording {
             commit_time: self.commit_time,
             file_senders: self.file_senders.clone(),
             variable_senders: self.variable_senders.clone(),
+            foreign_build_inputs: self.foreign_build_inputs.clone(),
             ..ProjectRecording::default()
         }
     }

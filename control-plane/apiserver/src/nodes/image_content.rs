@@ -11,6 +11,7 @@
 //! | `POST ?rebuild` | has the node rebuild a layer from a delta |
 //! | `POST ?base` | has the node pull base layers, and streams its progress |
 //! | `POST ?image&manifest` | has the node join pieces and verify the image, and then writes the object of the tag or the pin |
+//! | `POST ?image&manifest&from` | does the same with an image of another namespace (`links`), or with `dryRun` only checks that |
 //! | `GET ?manifest&digest&offset` | a chunk, from any node that has it |
 //! | `GET ?offer` | for a pulled image: a node that has it |
 //! | `GET ?node&digest&offset` | a chunk, from that node |
@@ -18,6 +19,8 @@
 //!
 //! Servers store no blob and remember no push, so a push goes on through any server and after a change of leader. The
 //! object is written last: until then pods get the image as it was.
+
+mod links;
 
 use std::{sync::Arc, time::Duration};
 
@@ -90,7 +93,8 @@ pub async fn answer(front: &ApiFrontend, request: Request, user: &User, info: &R
     };
     let (head, body) = request.into_parts();
     let query = Query::of(&head.uri)?;
-    if query.text("dryRun").is_some() {
+    let is_link = head.method == Method::POST && query.text("manifest").and(query.text("from")).is_some();
+    if query.text("dryRun").is_some() && !is_link {
         return Err(Status::bad_request("dryRun: not supported for image content"));
     }
     let body = front.bodies.read(user, &head.headers, body).await?;
@@ -141,6 +145,9 @@ impl Call<'_> {
             );
             return Err(Status::forbidden(&PUSHED_IMAGES, self.key.name(), why));
         }
+
+        // A preview pushes to a node that has the layers of its parent.
+        let namespace = self.parent_with_images().unwrap_or(namespace);
         let images = view.objects(&PUSHED_IMAGES, Some(namespace));
         pushed_images::best_keeper(namespace, images, view.objects(&NODES, None)).ok_or_else(|| {
             Status::unavailable(
@@ -151,6 +158,9 @@ impl Call<'_> {
 
     async fn begin(&self, blobs: Bytes) -> StatusResult<Value> {
         let node = self.receiver()?;
+        if self.query.text("inventory").is_some() {
+            self.link_images_of_parent(node).await;
+        }
         let offsets = self.ask_for_value(node, ImageContentOperation::Offsets, blobs).await?;
 
         let mut inventory = None;
@@ -173,11 +183,11 @@ impl Call<'_> {
         let name = pushed_images::complete_name(&self.text("previous")?).unwrap_or_default();
         let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
 
-        let images = self.view.objects(&PUSHED_IMAGES, Some(self.key.namespace()));
+        let images = self.view.objects(&PUSHED_IMAGES, Some(self.key.namespace())).chain(self.images_of_parent());
         let related = images
-            .map(|stored| (stored.revision, PushedImage::of(stored)))
+            .map(|stored| ((stored.key.namespace() == self.key.namespace(), stored.revision), PushedImage::of(stored)))
             .filter(|(_, image)| !image.is_pulled() && repository(&image.spec.image) == repository(&name));
-        let Some((_, newest)) = related.max_by_key(|(revision, _)| *revision) else { return Ok(json!([])) };
+        let Some((_, newest)) = related.max_by_key(|(rank, _)| *rank) else { return Ok(json!([])) };
 
         self.ask_for_value(node, ImageContentOperation::Layers { manifest: newest.spec.manifest }, Bytes::new()).await
     }
@@ -195,7 +205,10 @@ impl Call<'_> {
     /// The shortcuts of a push are only for users who could do the same with a pod. Block lists and deltas reveal the
     /// content of the namespace's images, and a hint makes the node connect to a registry with the namespace's logins.
     fn check_may_run_pods(&self) -> StatusResult<()> {
-        let namespace = self.key.namespace();
+        self.check_may_run_pods_in(self.key.namespace())
+    }
+
+    fn check_may_run_pods_in(&self, namespace: &str) -> StatusResult<()> {
         let may_create = |resource: &Resource| {
             let wish = RequestAttributes {
                 verb: "create",
@@ -272,9 +285,17 @@ impl Call<'_> {
         let Some(image) = pushed_images::complete_name(&image).filter(|_| is_named) else {
             return Err(Status::bad_request(format!("image: {image:?} is not the image of {}", self.key.name())));
         };
-        let node = self.receiver()?;
-        let seal = ImageContentOperation::Seal { manifest: manifest.clone() };
-        let size = self.ask_for_value(node, seal, pieced).await?;
+        let (node, size) = match self.query.text("from") {
+            Some(source) if self.query.text("dryRun").is_some() => {
+                return self.linking_nodes(source, &manifest).map(|_| json!({}));
+            }
+            Some(source) => self.link(source, &manifest).await?,
+            None => {
+                let node = self.receiver()?;
+                let seal = ImageContentOperation::Seal { manifest: manifest.clone() };
+                (node, self.ask_for_value(node, seal, pieced).await?)
+            }
+        };
         let keeper = ImageKeeper { name: node.key.name().to_owned(), manifest: manifest.clone() };
         let spec = PushedImageSpec { image, manifest, size };
         let existed = self.view.object(&self.key).is_some();
@@ -313,7 +334,7 @@ impl Call<'_> {
         let serves =
             |name: &str| self.view.object(&Key::new(NODES, "", name)).is_some_and(|it| pushed_images::serves(it));
         let away: Vec<String> = stored.into_iter().map(|keeper| keeper.name).filter(|name| !serves(name)).collect();
-        Ok(json!({"copies": copies, "away": away}))
+        Ok(json!({"copies": copies, "away": away, "size": size}))
     }
 
     async fn confirm(&self) -> StatusResult<Value> {

@@ -11,11 +11,13 @@
 //!                           piece.<hex>           a part of a blob that is arriving (`pieces`)
 //! pushed/<node>/<namespace>.uid                   the uid of the namespace that last pushed
 //! ```
-//! A namespace has a blob only if it has sent its bytes, to this node or another, or if a registry has served them for
-//! its logins: to know a digest is not enough. These files have no name in `references`, so no pod finds them by itself,
-//! and garbage collection leaves them alone. To be mounted they are linked into `blobs`.
+//! A namespace has a blob only if it has sent its bytes, to this node or another, if a registry has served them for its
+//! logins, or if a server has let it take them from another namespace (`links`): to know a digest is not enough.
+//! These files have no name in `references`, so no pod finds them by itself, and garbage collection leaves them alone.
+//! To be mounted they are linked into `blobs`.
 
 mod deltas;
+mod links;
 pub(crate) mod loose_layers;
 pub(crate) mod offers;
 mod pieces;

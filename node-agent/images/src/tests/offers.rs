@@ -48,6 +48,8 @@ fn a_private_image_is_offered_and_unpacked_only_for_its_secret_and_survives_coll
     assert!(blobs.read("other", &digest, &image.manifest, 0, 1).is_err());
     let offer = blobs.offer("shop", &name, &logins("own"), &rights).unwrap();
 
+    assert!(blobs.link_image("other", "shop", &image.manifest).is_err(), "only a pushed image is promoted");
+
     node.store.remove(&name).unwrap();
     node.store.collect_garbage().unwrap();
     for hours in [0, 2] {

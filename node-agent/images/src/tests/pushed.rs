@@ -305,3 +305,22 @@ fn the_inventory_has_the_layers_of_sealed_images_which_are_not_read_again() {
     let second = laptop.image("app:2", &["file base 1", "file app 2"]);
     assert_eq!(push(&laptop, &second, &blobs, "a").unwrap(), 3);
 }
+
+#[test]
+fn a_linked_image_belongs_to_its_new_namespace_and_outlives_the_source() {
+    let (laptop, (_node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let [image, other] = ["1", "2"].map(|tag| laptop.image(&format!("app:{tag}"), &[&format!("file app {tag}")]));
+    push(&laptop, &image, &blobs, "staging").unwrap();
+    push(&laptop, &other, &blobs, "third").unwrap();
+
+    assert!(blobs.link_image("shop", "staging", &other.manifest).is_err(), "an image of another namespace");
+    for _ in 0..2 {
+        assert_eq!(blobs.link_image("shop", "staging", &image.manifest).unwrap(), image.size());
+    }
+
+    for hours in [0, 2] {
+        blobs.sweep(&[("shop".into(), image.manifest.clone())], Instant::now() + HOUR * hours, HOUR).unwrap();
+    }
+    assert!(blobs.is_sealed("shop", &image.manifest) && !blobs.is_sealed("staging", &image.manifest));
+    blobs.verify("shop", &image.manifest).unwrap();
+}

@@ -13,6 +13,7 @@ use clap::ValueEnum;
 use copepod_api::pushed_images;
 use copepod_compose::{BuildRecipe, ComposeBuild};
 use copepod_oci::{Reference, StoredImage};
+use copepod_project::plan::DeployIntent;
 use futures::future;
 
 use super::{
@@ -63,13 +64,14 @@ impl Drop for BuildCleanup {
 /// With `pulls`, every build asks the registries for its base images.
 pub async fn build_and_push(
     client: &Client,
-    namespace: &str,
+    intent: &DeployIntent,
     builds: &[ComposeBuild],
     search: BuilderSearch,
     pulls: bool,
 ) -> CliResult<(BTreeMap<String, String>, BuildCleanup)> {
     let Some(first) = builds.iter().find(|build| build.is_deployed) else { return Ok(Default::default()) };
-    let mut push = ImagePush::begin(client, namespace, &first.image, None).await?;
+    let mut push = ImagePush::begin(client, &intent.namespace, &first.image, None).await?;
+    push.git_commit = intent.start.as_ref().map(|start| start.commit.clone());
     let mut builder = search.0.await.context("failed to find a builder")??;
     push.n_next_requests = IN_FLIGHT_MAX;
 

@@ -33,7 +33,7 @@ use super::{
     pieces::{INLINE_BYTES_MAX, PieceSender},
     progress::{PushProgress, PushStage},
     staging::{ImageStaging, size_in},
-    upload::{CommittedImage, ImageCopies, ImageUpload, interrupted},
+    upload::{CommittedImage, ImageCopies, ImageUpload, ONE_COPY_WARNING, interrupted},
 };
 use crate::{
     connection::Client,
@@ -58,7 +58,7 @@ pub struct ImagePush<'a> {
     client: &'a Client,
     namespace: &'a str,
     pub staging: ImageStaging,
-    /// The commit that `image push` runs at, which is empty outside Git. The release of a build has its own.
+    /// The commit that the images are made from, which is empty outside Git.
     pub git_commit: Option<String>,
     /// How many concurrent requests follow the push. Their connections are opened while the node verifies the image.
     pub n_next_requests: usize,
@@ -357,16 +357,14 @@ impl<'a> ImagePush<'a> {
                 return Ok(ImageCopies::default());
             }
             progress.enter(PushStage::Copying);
-            CliResult::Ok(upload.keepers(image, &committed).await)
+            CliResult::Ok(upload.keepers_of(&image.manifest.to_string(), image.size(), &committed).await)
         };
         let ImageCopies { nodes, has_timed_out } = progress.show(&name.to_string(), background.beside(work)).await?;
         progress.reset();
         self.note_layers(image.layers.iter().map(described).collect());
 
         if has_timed_out {
-            eprintln!(
-                "warning: only one node has the image so far; `copepod get pushedimages` shows the number of copies"
-            );
+            eprintln!("{ONE_COPY_WARNING}");
         }
 
         let sent = std::mem::take(&mut self.sent);

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use copepod_api::{
     RefusalCause, Status,
+    percent_encoding::encode,
     pushed_images::{
         self, BaseImageHint, CONTENT, LayerRebuild, PiecedBlob, PushReceiver, PushedBlob, PushedImage, VerifiedLayer,
     },
+    releases::ImageOrigin,
 };
-use copepod_oci::StoredImage;
 use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,6 +25,9 @@ use crate::{
 const COPY_MIN: Duration = Duration::from_secs(30);
 const COPY_BYTES_A_SECOND: u64 = 5_000_000;
 
+pub const ONE_COPY_WARNING: &str =
+    "warning: only one node has the image so far; `copepod get pushedimages` shows the number of copies";
+
 /// The response to a commit.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -32,6 +36,8 @@ pub struct CommittedImage {
     pub copies: usize,
     /// The nodes that are listed as keepers, but are not ready.
     away: Vec<String>,
+    /// A server of 0.5.0 does not send this.
+    pub size: u64,
 }
 
 /// The outcome of the wait for the copies of an image.
@@ -149,6 +155,18 @@ impl<'a> ImageUpload<'a> {
         serde_json::from_value(response).context("the server's response to a push")
     }
 
+    /// Does the same as `commit` with an image that another namespace has.
+    pub async fn link(&self, image: &str, manifest: &str, origin: &ImageOrigin) -> CliResult<CommittedImage> {
+        let query = format!("{}&commit={}", link_query(image, manifest, &origin.namespace), encode(&origin.commit));
+        let response = self.request(Method::POST, &query, Bytes::new()).await?;
+        serde_json::from_value(response).context("the server's response to a promotion")
+    }
+
+    pub async fn check_link(&self, image: &str, manifest: &str, source: &str) -> CliResult {
+        let query = format!("{}&dryRun=All", link_query(image, manifest, source));
+        self.request(Method::POST, &query, Bytes::new()).await.map(drop)
+    }
+
     /// A chunk of a blob, from any node that has the image.
     pub async fn read(&self, manifest: &str, digest: &str, offset: u64) -> CliResult<Result<Vec<u8>, Status>> {
         let path =
@@ -191,10 +209,9 @@ impl<'a> ImageUpload<'a> {
     }
 
     /// Waits until as many nodes have the image as the answer to its commit says.
-    pub async fn keepers(&self, image: &StoredImage, committed: &CommittedImage) -> ImageCopies {
-        let timeout = COPY_MIN + Duration::from_secs(image.size() / COPY_BYTES_A_SECOND);
+    pub async fn keepers_of(&self, manifest: &str, size: u64, committed: &CommittedImage) -> ImageCopies {
+        let timeout = COPY_MIN + Duration::from_secs(size / COPY_BYTES_A_SECOND);
         let mut wait = Wait::new(self.client, "the copies of the image").timeout(timeout);
-        let manifest = image.manifest.to_string();
         let mut watched = Watched::object(self.images.clone(), &self.object);
         loop {
             let object = wait.next([&mut watched]).await.ok().and(watched.find());
@@ -219,6 +236,10 @@ pub fn interrupted(why: &str) -> CliError {
         "push again to resume: uploaded layers are kept for an hour, and pods use the new image only once it is \
              complete",
     )
+}
+
+fn link_query(image: &str, manifest: &str, source: &str) -> String {
+    format!("?image={}&manifest={manifest}&from={}", escaped(image), encode(source))
 }
 
 /// Escapes the brackets of an IPv6 address, which are the only characters of a name that a query does not allow.

@@ -220,7 +220,7 @@ impl<'a> ReleaseFollower<'a> {
         };
         let what = format!("{} failed: {}{log}", self.title(), release.status.message);
         let again = if release.spec.cause == ReleaseCause::Apply { "apply a fix, or apply" } else { "run the command" };
-        let flag = if release.spec.builds.is_empty() { "" } else { " with --build" };
+        let flag = release.spec.image_flag();
         let again = format!("{again} again{flag} to retry");
         if release.status.phase == ReleasePhase::RolledBack {
             let error = CliError::new(format!("{what}\n{}", self.outcome_of_rollback().await));

@@ -1,0 +1,435 @@
+//! Chooses the images that `--images-from` takes from another namespace, and finds the reasons not to take them.
+//!
+//! The live release of the source decides the digests, but it may come from `env set` or a rollback, and so says little
+//! about how they were made. Each image is therefore traced to the releases that built it. Their commits say which code
+//! it has, and the recorded source of the newest one gives its build arguments, so nothing is stored for the comparison.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use copepod_api::{
+    Gate,
+    hazards::{Hazard, HazardKind},
+    json::{at, text},
+    pulled_images,
+    pushed_images::{self, PUSHED_FROM, PUSHED_IMAGES, complete_name},
+    releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase},
+};
+use copepod_compose::{BuildInput, ImagesByService};
+
+use super::{DeployIntent, DeployStart, clues, conversion::ComposeConverter, selection::select_project};
+use crate::{
+    Decided, ProjectError,
+    checkout::ProjectCheckout,
+    compose::{recording::ProjectRecording, released_images, stored::StoredProject},
+    facts::ProjectFacts,
+    identity::ProjectClues,
+    images::pushes::pins,
+};
+
+/// The images that a command takes from another namespace.
+#[derive(Clone, Default)]
+pub struct ImagePromotion {
+    pub origin: ImageOrigin,
+    /// The number of the source's live release.
+    pub number: u64,
+    pub images: Vec<PromotedImage>,
+    pub hazards: Vec<Hazard>,
+    /// Whether the target has the images yet. Until then, only the source can describe them.
+    pub is_linked: bool,
+    /// For `ProjectRecording::foreign_build_inputs`.
+    foreign_inputs: BTreeSet<String>,
+    start: Option<DeployStart>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct PromotedImage {
+    /// As the target's Compose file has it.
+    pub image: String,
+    pub manifest: String,
+    /// The pinned references in the target and in the source.
+    pub pin: String,
+    pub source_pin: String,
+}
+
+/// Decides the promotion from the namespace `source`. The intent must be marked with `DeployIntent::begin_promotion`.
+pub fn decide(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    source: &str,
+    facts: &ProjectFacts,
+) -> Decided<ImagePromotion> {
+    check_command(intent, checkout, source, facts)?;
+
+    let converter = ComposeConverter::read(intent, checkout, facts)?;
+    let start = DeployStart::of(&converter.projects[0], facts)?;
+    let mut target = converter.projects[0].stored.clone();
+    if target.history.is_none() {
+        let problem = format!("--images-from needs a release, and you may not list those of {}", intent.namespace);
+        return Err(ProjectError::new(problem).hint("ask for the roles edit and image-pusher there").into());
+    }
+
+    // The files are read like those of a release, so that both sides are compared in the same form.
+    let accepted = target.recording.take().map(|released| released.foreign_build_inputs).unwrap_or_default();
+    target.recording = converter.convert()?.recordings.pop();
+    target.released_variables = target.variables.clone();
+
+    let head = start.as_ref().map_or("", |start| start.commit.as_str());
+    let source = SourceProject::read(source, intent, checkout, facts)?;
+    source.check_succeeded(head)?;
+    let chosen = source.choose(&released_images(&target), &target)?;
+
+    let mut promotion = ImagePromotion { number: source.live.spec.number, start: start.clone(), ..Default::default() };
+    let untested = source.untested(&chosen, head)?;
+    let commit = untested.as_ref().map_or(head, |untested| &untested.commit).to_owned();
+    promotion.origin = ImageOrigin { namespace: source.namespace.to_owned(), commit };
+
+    // A hazard is a change, so it does not apply to what the target has accepted before.
+    let running = pins(target.live().into_iter().flat_map(|live| live.spec.images()));
+    let runs = |chosen: &ChosenImage| {
+        pins([chosen.promoted.pin.as_str()].into_iter())
+            .iter()
+            .all(|(name, manifest)| running.get(name) == Some(manifest))
+    };
+    let is_repeated = chosen.iter().all(runs) && target.live().is_some_and(|live| live.spec.commit == head);
+    promotion.hazards.extend(untested.filter(|_| !is_repeated).map(|untested| untested.hazard(&target)));
+
+    for image in &chosen {
+        for (input, hazard) in source.foreign_inputs(image, &target.namespace)? {
+            let is_new = !(runs(image) && accepted.contains(&input));
+            if promotion.foreign_inputs.insert(input) && is_new {
+                promotion.hazards.push(hazard);
+            }
+        }
+    }
+
+    promotion.images = chosen.into_iter().map(|image| image.promoted).collect();
+    Ok(promotion)
+}
+
+impl DeployIntent {
+    /// Makes the conversion read each `build` as if it were run, although none will be.
+    pub fn begin_promotion(&mut self) {
+        self.builds = true;
+        self.promotion = Some(ImagePromotion::default());
+    }
+
+    /// From here on, the promoted images are treated as builds of this command.
+    pub fn promote(&mut self, promotion: ImagePromotion) {
+        for PromotedImage { image, manifest, .. } in &promotion.images {
+            self.fixed_images.extend(complete_name(image).map(|name| (name, manifest.clone())));
+            self.note_built_pin(image);
+        }
+        self.start.clone_from(&promotion.start);
+        self.promotion = Some(promotion);
+    }
+}
+
+impl ImagePromotion {
+    pub(super) fn record(&self, order: &mut ReleaseOrder, source: &mut ProjectRecording) {
+        order.images_from = Some(self.origin.clone());
+        source.foreign_build_inputs.clone_from(&self.foreign_inputs);
+    }
+
+    /// Returns the namespace and the reference that describe an image which the target does not have yet.
+    pub(crate) fn unlinked(&self, image: &str) -> Option<(String, String)> {
+        let name = complete_name(image).filter(|_| !self.is_linked && !image.contains('@'))?;
+        let promoted = self.images.iter().find(|promoted| complete_name(&promoted.image).as_ref() == Some(&name))?;
+        Some((self.origin.namespace.clone(), promoted.source_pin.clone()))
+    }
+}
+
+fn check_command(intent: &DeployIntent, checkout: &ProjectCheckout, source: &str, facts: &ProjectFacts) -> Decided<()> {
+    let refuse = |problem: String| Err(ProjectError::new(problem).into());
+    let Some(limits) = &facts.limits else { return refuse("--images-from needs a Copepod cluster".to_owned()) };
+    limits.level.require(Gate::PromotedImages, "--images-from").map_err(ProjectError::new)?;
+
+    if checkout.compose.len() != 1 {
+        return refuse("--images-from requires the files of one Compose project".to_owned());
+    }
+    if source == intent.namespace {
+        return refuse(format!("--images-from {source} is the namespace that is deployed; select the target with -n"));
+    }
+    Ok(())
+}
+
+/// The same project in the namespace that the images come from.
+struct SourceProject<'a> {
+    namespace: &'a str,
+    history: ReleaseHistory,
+    live: Release,
+    facts: &'a ProjectFacts,
+}
+
+struct ChosenImage {
+    promoted: PromotedImage,
+    service: String,
+    /// What the target would build it with, if it has a `build`.
+    inputs: Option<BTreeMap<BuildInput, String>>,
+}
+
+/// Why the code that would run is not known to be what was tested.
+struct UntestedCode {
+    /// The commit of the images.
+    commit: String,
+    effect: String,
+    fix: String,
+}
+
+impl<'a> SourceProject<'a> {
+    fn read(
+        namespace: &'a str,
+        intent: &DeployIntent,
+        checkout: &ProjectCheckout,
+        facts: &'a ProjectFacts,
+    ) -> Decided<SourceProject<'a>> {
+        let forbidden = || {
+            ProjectError::new(format!("you may not read the releases of namespace {namespace}"))
+                .hint("a promotion needs the role edit there")
+        };
+        facts.histories(namespace)?.ok_or_else(forbidden)?;
+
+        // A project that is named after its folder may have another name there.
+        let mut project = checkout.compose[0].clone();
+        select_project(&mut project, &ProjectClues { namespace, ..clues(intent, checkout) }, facts)?;
+        let name = project.label();
+
+        let history = facts.history(namespace, &name)?.ok_or_else(forbidden)?;
+        let live = history.live().cloned().ok_or_else(|| {
+            ProjectError::new(format!("project {name} has no live release in namespace {namespace}"))
+                .hint(format!("deploy it there first, with `copepod -n {namespace} apply --build`"))
+        })?;
+        Ok(SourceProject { namespace, history, live, facts })
+    }
+
+    /// Refuses a live release that has not succeeded, and a commit whose later release has not. The unfinished release
+    /// of another commit is no obstacle, because the live one is still what was tested.
+    fn check_succeeded(&self, head: &str) -> Result<(), ProjectError> {
+        let later = self.history.migrating().or(self.history.problem()).filter(|it| it.spec.commit == head);
+        let mut releases = later.into_iter().chain([&self.live]);
+        let Some(release) = releases.find(|it| it.status.phase != ReleasePhase::Succeeded) else { return Ok(()) };
+
+        let (state, fix) = if release.is_under_way() {
+            ("is still in progress", "promote again when it has succeeded")
+        } else {
+            ("has not succeeded", "apply a fix or roll back there, and promote again")
+        };
+        let error = ProjectError::new(format!("{} in namespace {} {state}", release.title(), self.namespace));
+        Err(error.hint(format!("nothing was changed; {fix}")))
+    }
+
+    /// Finds the source's image for each service. Names may differ between namespaces, so a build is matched by its
+    /// service.
+    fn choose(&self, services: &ImagesByService, target: &StoredProject) -> Decided<Vec<ChosenImage>> {
+        let theirs = self.record_of(&self.live)?.map(|stored| released_images(&stored)).unwrap_or_default();
+        let running = target.live().into_iter().flat_map(|live| live.spec.images());
+        let pulled = running.filter(|image| pushed_images::unpinned(image).is_none());
+        let pulled: BTreeSet<String> = pulled.filter_map(|it| complete_name(pulled_images::without_pin(it))).collect();
+
+        // Several services can have one image. The best one to describe it builds it, and exists on both sides.
+        let mut ordered = Vec::from_iter(services);
+        ordered.sort_by_key(|(service, own)| (own.build.is_none(), !theirs.contains_key(*service)));
+
+        let mut seen = BTreeSet::new();
+        let mut chosen = Vec::new();
+        for (service, own) in ordered {
+            let Some(name) = complete_name(&own.image).filter(|name| seen.insert(name.clone())) else { continue };
+            if own.build.is_none() && (pulled.contains(&name) || own.image.contains('@')) {
+                continue;
+            }
+
+            let same_service = theirs.get(service).filter(|_| own.build.is_some());
+            let source_pin = self.pin_of(same_service.map_or(&own.image, |theirs| &theirs.image));
+            let Some((source_pin, (_, manifest))) = source_pin.and_then(|it| Some((it, pushed_images::unpinned(it)?)))
+            else {
+                if own.build.is_none() {
+                    continue;
+                }
+                let problem = format!("{} has no built image for the service {service}", self.title());
+                let fix = format!("deploy that service with `copepod -n {} apply --build` first", self.namespace);
+                return Err(ProjectError::new(problem).hint(format!("nothing was changed; {fix}")).into());
+            };
+
+            let unpinnable =
+                || ProjectError::new(format!("the image {} has a digest, or its tag is too long", own.image));
+            let promoted = PromotedImage {
+                image: own.image.clone(),
+                manifest: manifest.to_owned(),
+                pin: pushed_images::pinned(&own.image, manifest).ok_or_else(unpinnable)?,
+                source_pin: source_pin.to_owned(),
+            };
+            chosen.push(ChosenImage { promoted, service: service.clone(), inputs: own.build.clone() });
+        }
+
+        if chosen.is_empty() {
+            let problem = format!("{} has no pushed image that these files use", self.title());
+            return Err(ProjectError::new(problem).hint("images from a registry are not promoted").into());
+        }
+        Ok(chosen)
+    }
+
+    /// Compares the checkout with the code in the images, and the release with what runs.
+    fn untested(&self, chosen: &[ChosenImage], head: &str) -> Decided<Option<UntestedCode>> {
+        let namespace = self.namespace;
+        let builders = Vec::from_iter(chosen.iter().flat_map(|image| self.builders(image)));
+
+        for image in chosen {
+            let commits = self.commits_of(image, &builders)?;
+            let commit = if commits.contains(&head) { head } else { commits[0] };
+            if commit == head && !is_dirty(head) {
+                continue;
+            }
+
+            let fix = if is_dirty(commit) || commit.is_empty() {
+                format!("run `copepod -n {namespace} apply --build` in a clean checkout, test it, and promote again")
+            } else {
+                format!("promote from a clean checkout of {}, or deploy yours to {namespace} first", described(commit))
+            };
+            let effect = format!(
+                "deploy the image {} of {}, which is from {}, with files from {}",
+                image.promoted.image,
+                self.title(),
+                described(commit),
+                described(head)
+            );
+            return Ok(Some(UntestedCode { commit: commit.to_owned(), effect, fix }));
+        }
+
+        let is_promoted = |image: &String| chosen.iter().any(|chosen| chosen.promoted.source_pin == *image);
+        let workloads = self.live.spec.objects.iter().filter(|object| object.images.iter().any(is_promoted));
+        let edited = workloads.map(|object| object.label()).find(|label| self.live.status.changed.contains(label));
+        Ok(edited.map(|label| UntestedCode {
+            commit: head.to_owned(),
+            effect: format!("deploy the images of {}, although its {label} was changed since", self.title()),
+            fix: format!("apply to {namespace} again, test it, and promote again"),
+        }))
+    }
+
+    /// Returns the commits that are known to give an image, the most telling one first. There is at least one.
+    fn commits_of<'b>(&'b self, image: &ChosenImage, all_builders: &[&'b Release]) -> Decided<Vec<&'b str>> {
+        let PromotedImage { manifest, source_pin, .. } = &image.promoted;
+        let mut commits = Vec::from_iter(self.builders(image).map(|release| release.spec.code_commit()));
+
+        // An image that `image push` has sent counts as tested together with the builds that ran beside it.
+        if commits.is_empty() {
+            commits.push(self.live.spec.code_commit());
+            let beside = all_builders.iter().filter(|release| release.spec.images().any(|it| it == source_pin));
+            commits.extend(beside.filter(|_| image.inputs.is_none()).map(|release| release.spec.code_commit()));
+        }
+
+        // A build that changes no object makes no release, so only its pin records the commit.
+        let key = pushed_images::key_of(self.namespace, source_pin);
+        let objects = self.facts.list(&PUSHED_IMAGES, self.namespace, None)?.unwrap_or_default();
+        let pin = objects.iter().find(|it| key.as_ref().is_some_and(|key| at(it, "metadata.name") == key.name()));
+        let mark = pin.map_or("", |pin| text(&at(pin, "metadata.annotations")[PUSHED_FROM]));
+        commits.extend(mark.strip_prefix(manifest.as_str()).and_then(|rest| rest.strip_prefix(':')));
+        Ok(commits)
+    }
+
+    /// Returns a hazard for each value that the image has, and that the target would not build it with. The first item
+    /// is the entry for `ProjectRecording::foreign_build_inputs`.
+    fn foreign_inputs(&self, image: &ChosenImage, target: &str) -> Decided<Vec<(String, Hazard)>> {
+        let Some(wanted) = &image.inputs else { return Ok(Vec::new()) };
+        let record = self.builders(image).next().map(|release| self.record_of(release)).transpose()?.flatten();
+        let built = record.as_ref().and_then(|record| released_images(record).remove(&image.service)?.build);
+        let inherited =
+            record.and_then(|record| record.recording).map(|it| it.foreign_build_inputs).unwrap_or_default();
+
+        let inputs: BTreeSet<&BuildInput> = wanted.keys().chain(built.iter().flat_map(BTreeMap::keys)).collect();
+        let mut found = BTreeMap::new();
+        for input in inputs {
+            let entry = format!("{}/{}", input.service, input.name);
+            let what =
+                if input.is_argument { format!("the build argument {}", input.name) } else { input.name.clone() };
+            let why = match &built {
+                Some(built) if built.get(input) != wanted.get(input) => {
+                    format!("another value of {what} than {target} has")
+                }
+                None if input.is_argument => {
+                    format!("a value of {what} that is not recorded, or that you may not read")
+                }
+                _ => continue,
+            };
+            found.insert(entry, why);
+        }
+
+        // The source has itself taken the image from elsewhere.
+        for entry in inherited {
+            let is_own =
+                |input: &BuildInput| entry.split_once('/').is_some_and(|(service, _)| service == input.service);
+            if wanted.keys().any(is_own) {
+                let why = format!("another namespace's value of {entry}");
+                found.insert(entry, why);
+            }
+        }
+
+        let fix = "use the same value in both namespaces and build again, or read it at run time; \
+                   `apply --build` builds a separate image";
+        let hazards = found.into_iter().map(|(entry, why)| {
+            let effect =
+                format!("deploy the image {} of {}, which was built with {why}", image.promoted.image, self.title());
+            let hazard = Hazard::new(HazardKind::OtherBuild, format!("{target}/{entry}"), effect).with_fix(fix);
+            (entry, hazard)
+        });
+        Ok(hazards.collect())
+    }
+
+    /// Returns the releases that have built an image, the newest first.
+    fn builders(&self, image: &ChosenImage) -> impl Iterator<Item = &Release> {
+        let pin = pins([image.promoted.source_pin.as_str()].into_iter());
+        self.history.all().iter().filter(move |release| {
+            let spec = &release.spec;
+            let has_built =
+                |(name, manifest)| spec.builds.contains_key(name) && pins(spec.images()).get(name) == Some(manifest);
+            spec.cause == ReleaseCause::Apply && pin.iter().any(has_built)
+        })
+    }
+
+    /// Returns the reference with which the live release runs a pushed image. The services of its files come first.
+    fn pin_of(&self, image: &str) -> Option<&str> {
+        let name = complete_name(image)?;
+        let is_of_image =
+            |pin: &&str| pushed_images::unpinned(pin).is_some_and(|(it, _)| complete_name(it).as_ref() == Some(&name));
+        self.live.spec.images().find(is_of_image)
+    }
+
+    /// Returns what a release was made from, unless the user may not read that.
+    fn record_of(&self, release: &Release) -> Decided<Option<StoredProject>> {
+        let preview_host = self.facts.preview_host(self.namespace);
+        let Some(content) = self.facts.content(release)? else { return Ok(None) };
+
+        let mut stored = StoredProject {
+            namespace: self.namespace.to_owned(),
+            name: release.spec.project.clone(),
+            preview_host: preview_host?,
+            ..StoredProject::default()
+        };
+        stored.set_released(content)?;
+        Ok(Some(stored))
+    }
+
+    fn title(&self) -> String {
+        format!("release {} in {}", self.live.spec.number, self.namespace)
+    }
+}
+
+impl UntestedCode {
+    fn hazard(self, target: &StoredProject) -> Hazard {
+        let subject = format!("{}/{}", target.namespace, target.name);
+        Hazard::new(HazardKind::UntestedCode, subject, self.effect).with_fix(self.fix)
+    }
+}
+
+fn is_dirty(commit: &str) -> bool {
+    commit.ends_with("-dirty")
+}
+
+fn described(commit: &str) -> String {
+    match commit {
+        "" => "outside a Git repository".to_owned(),
+        _ if is_dirty(commit) => format!("commit {:.8} with uncommitted changes", commit.trim_end_matches("-dirty")),
+        _ => format!("commit {commit:.8}"),
+    }
+}
