@@ -45,8 +45,8 @@ impl VariableReport {
         }
         refuse_losses(&judgement, project)?;
 
-        // These may be for a build, for another profile, or for another variable.
-        judgement.unused.retain(|name| !read.used.contains(name));
+        // These may be for a build, for another profile, or for another variable. A preview has those of its parent.
+        judgement.unused.retain(|name| !read.used.contains(name) && !project.is_preview());
         Ok(VariableReport::of(judgement))
     }
 
