@@ -39,6 +39,9 @@ pub enum StandbyMessage {
     /// Comes at once, as the round may fail later.
     Paused {
         millis: u64,
+        /// Why the pause had to read more than the changes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        detour: Option<String>,
     },
     /// Each member with its next marker. The trees follow of those whose pass is a new one; as changes if the member
     /// has a `standby`, or else whole.

@@ -95,6 +95,8 @@ pub struct RoundOutcome {
     /// The time that the standbys have now.
     pub taken: Result<Timestamp, StandbyFailure>,
     pub pause: Duration,
+    /// Why the pause had to read more than the changes.
+    pub detour: Option<String>,
     pub has_captured: bool,
     pub n_bytes: u64,
 }

@@ -16,7 +16,7 @@ use nix::{
 use crate::chunks::next_extent;
 
 /// Two such blocks fit into a processor's cache, where they are compared.
-const BLOCK_BYTES: u64 = 128 << 10;
+pub(crate) const BLOCK_BYTES: u64 = 128 << 10;
 const PAGE_BYTES: usize = 4096;
 
 /// Larger files are compared by several threads, since pods may be waiting.
@@ -128,6 +128,15 @@ pub(crate) fn checksum(file: &File, check: ProgressCheck<'_>) -> io::Result<u32>
 
 fn buffer_for(range: &Range<u64>) -> Vec<u8> {
     vec![0; (range.end - range.start).min(BLOCK_BYTES) as usize]
+}
+
+/// Returns the ranges with data in the first `size` bytes of a file.
+pub(crate) fn extents_of(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
+    let mut extents: Vec<Range<u64>> = Vec::new();
+    while let Some(extent) = next_extent(file, extents.last().map_or(0, |last| last.end)..size)? {
+        extents.push(extent);
+    }
+    Ok(extents)
 }
 
 /// Passes on the data in a range, without its holes.

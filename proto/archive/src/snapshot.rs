@@ -12,19 +12,23 @@
 //! A settled file that the receiver has needs no copy until it changes. So a receiver that can take them gets such files
 //! before the first pass, straight from the tree (`snapshot/ahead.rs`). It also gets the files that are rewritten in
 //! place, and the other large ones if their copies would not fit. Of those, only the blocks that change afterwards are
-//! staged (`snapshot/blocks.rs`).
+//! staged (`snapshot/blocks.rs`), and only the pages that the kernel reports are read again (`snapshot/page_trace.rs`).
 
 mod ahead;
+mod block_list;
 mod blocks;
 mod fanotify;
 mod in_place;
 mod inode_paths;
 mod kept_files;
 mod listing;
+mod page_trace;
 mod passes;
 mod replay;
 #[cfg(test)]
 mod tests;
+mod traced_files;
+mod tracepoints;
 mod walks;
 mod watch;
 
@@ -40,16 +44,21 @@ use std::{
 
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, statfs};
 
-pub use self::in_place::{is_block, placement_id};
-pub(crate) use self::{
-    blocks::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, FileBlock},
-    replay::CapturedBlocks,
-};
 use self::{
+    blocks::BLOCKWISE_BYTES_MIN,
     kept_files::{CopyId, FileSlot, KeptContent, KeptFile, KeptFiles},
     listing::{ListedRecords, ListingLayer},
+    page_trace::PageTrace,
     walks::PlanningWalk,
     watch::TreeWatch,
+};
+pub(crate) use self::{
+    blocks::{BlockwiseFiles, FileBlock},
+    replay::CapturedBlocks,
+};
+pub use self::{
+    in_place::{is_block, placement_id},
+    traced_files::LastPassReads,
 };
 use crate::{
     ContentId, FREE_SPACE_ADVICE, ProgressCheck, StagingDirectory, about,
@@ -109,6 +118,10 @@ pub struct TreeSnapshot {
     /// Knows what has changed since the latest pass.
     watch: Option<TreeWatch>,
     watch_failure: Option<String>,
+    /// Knows which pages of the files in blocks have changed. Otherwise this is the reason, if a trace was tried.
+    trace: Result<PageTrace, Option<String>>,
+    /// Of the latest capture.
+    reads: LastPassReads,
     /// The `tree_version` that `send_ahead` saw, if it left the receiver with all files.
     version_ahead: Option<ContentId>,
     /// Copies that wait to be removed outside of the pause.
@@ -136,6 +149,8 @@ impl TreeSnapshot {
             listing: Vec::new(),
             watch: None,
             watch_failure: None,
+            trace: Err(None),
+            reads: LastPassReads::default(),
             version_ahead: None,
             stale: Vec::new(),
             n_passes: 0,
@@ -145,12 +160,24 @@ impl TreeSnapshot {
 
     /// Compares what the copies need with the room that there is, before the first pass.
     pub fn plan(&mut self, check: ProgressCheck<'_>) -> io::Result<()> {
+        let mut changed = self.plan_and_list_large(check)?;
+        changed.retain(|found| self.is_blockwise(found));
+        self.trace_pages(changed);
+        Ok(())
+    }
+
+    /// Plans without a trace, and returns the changed files that are large enough to be captured in blocks.
+    pub(crate) fn plan_and_list_large(&mut self, check: ProgressCheck<'_>) -> io::Result<Vec<FileStatus>> {
         let mut n_files = 0;
         let mut needed = 0;
+        let mut large = Vec::new();
         self.has_reflinks = self.survey(check, &mut |found, version| {
             n_files += 1;
             if self.needs_whole_copy(found, version) {
                 needed += found.space();
+            }
+            if found.space() >= BLOCKWISE_BYTES_MIN && !self.is_known(found, version) {
+                large.push(*found);
             }
         })?;
         let room = self.places.iter().map(StagingDirectory::room).sum();
@@ -160,7 +187,7 @@ impl TreeSnapshot {
             self.cold = self.oldest_beyond(room / 4 * 3, check)?;
         }
         self.files.reserve(n_files);
-        Ok(())
+        Ok(large)
     }
 
     /// Returns whether the planned copies would take more than half of the room. The other half is for files that begin
@@ -169,11 +196,15 @@ impl TreeSnapshot {
         !self.has_reflinks && self.space.0 > self.space.1 / 2
     }
 
+    pub(crate) fn has_reflinks(&self) -> bool {
+        self.has_reflinks
+    }
+
     /// Plans again, to stage only those blocks of large files that the receiver is missing.
     pub(crate) fn plan_blockwise(&mut self, blockwise: BlockwiseFiles, check: ProgressCheck<'_>) -> io::Result<()> {
         self.blockwise = Some(blockwise);
         self.cold.clear();
-        self.plan(check)
+        self.plan_and_list_large(check).map(drop)
     }
 
     /// The versions for which `room` does not suffice, if the files that changed last come first.
@@ -281,10 +312,6 @@ impl TreeSnapshot {
         self.known.contains(version) && self.is_old(found)
     }
 
-    fn is_blockwise(&self, found: &FileStatus) -> bool {
-        self.blockwise.as_ref().is_some_and(|blockwise| blockwise.covers(found))
-    }
-
     fn needs_whole_copy(&self, found: &FileStatus, version: &ContentId) -> bool {
         !self.is_known(found, version) && !self.is_blockwise(found)
     }
@@ -293,6 +320,7 @@ impl TreeSnapshot {
     /// earlier one would block the writers while it writes their pages back, and then make them copy each block.
     fn defer(&mut self, file: &File, found: &Metadata) -> bool {
         let can_wait = self.has_reflinks
+            && !self.is_blockwise(&found.into())
             && !self.is_old(&found.into())
             && write_back(file).is_ok()
             && self.places[0].can_reflink(file);
@@ -317,14 +345,23 @@ impl TreeSnapshot {
         }
         let earlier = before.map(|(_, kept)| kept);
         let is_known = self.is_known(&status, &version);
-        let is_settled = is_known || (!is_last && self.is_old(&status) && write_back(file).is_ok());
-        let staged = if is_known || self.cold.contains(&version) {
-            None
-        } else if self.is_blockwise(&status) {
-            self.stage_blocks((file, &status), earlier.and_then(|kept| kept.staged()), check)?.map(KeptContent::Blocks)
-        } else {
-            self.copy((file, found), earlier.and_then(|kept| kept.copy()), is_last, check)?.map(KeptContent::Copy)
-        };
+        let earlier_copy = earlier.and_then(|kept| kept.staged());
+        let changes = self.changed_pages(&status, earlier_copy).filter(|_| self.is_blockwise(&status));
+
+        // Later backups and rounds skip a settled file. So it must have been read completely, without trust in a trace.
+        let is_settled =
+            is_known || (!is_last && changes.is_none() && self.is_old(&status) && write_back(file).is_ok());
+        let is_wanted = !is_known && !self.cold.contains(&version);
+        let in_blocks = self.is_blockwise(&status) && !(is_last && self.prefers_reflink(changes.as_ref()));
+        let mut staged = None;
+        if is_wanted && in_blocks {
+            staged =
+                self.stage_blocks((file, &status), earlier_copy, changes, is_last, check)?.map(KeptContent::Blocks);
+        }
+        if is_wanted && staged.is_none() && (!in_blocks || self.has_reflinks) {
+            staged =
+                self.copy((file, found), earlier.and_then(|kept| kept.copy()), is_last, check)?.map(KeptContent::Copy);
+        }
         let content = match staged {
             Some(staged) => staged,
             None if is_known => KeptContent::Known,
@@ -338,29 +375,6 @@ impl TreeSnapshot {
         Ok(slot)
     }
 
-    /// Stages the blocks of a file that the receiver is missing, in place of `earlier`. `None` if there is no room.
-    fn stage_blocks(
-        &mut self,
-        (file, found): (&File, &FileStatus),
-        earlier: Option<CopyId>,
-        check: ProgressCheck<'_>,
-    ) -> io::Result<Option<CopyId>> {
-        let Some(blockwise) = &mut self.blockwise else { return Ok(None) };
-        if let Some(earlier) = earlier {
-            self.places[earlier.place as usize].remove(earlier.number.into());
-            blockwise.forget(earlier.number);
-        }
-
-        self.n_copies += 1;
-        let number = self.n_copies;
-        for (place, directory) in (0..).zip(&self.places) {
-            if blockwise.stage((directory, number), file, found, check)? {
-                return Ok(Some(CopyId { place, number }));
-            }
-        }
-        Ok(None)
-    }
-
     /// `None` if there is no room.
     fn copy(
         &mut self,
@@ -371,7 +385,9 @@ impl TreeSnapshot {
     ) -> io::Result<Option<CopyId>> {
         self.n_copies += 1;
         let number = self.n_copies;
-        if self.has_reflinks && self.places[0].reflink(number.into(), source.0) {
+        let is_reflink = self.has_reflinks && self.places[0].reflink(number.into(), source.0);
+        self.note_whole_copy(&source.1.into(), is_reflink);
+        if is_reflink {
             return Ok(Some(CopyId { place: 0, number }));
         }
         for copy in earlier.into_iter().chain((0..self.places.len() as u32).map(|place| CopyId { place, number })) {

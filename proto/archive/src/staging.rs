@@ -111,6 +111,12 @@ impl StagingDirectory {
         OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(self.path_of(number))
     }
 
+    /// Creates a file that disappears when it is closed.
+    pub(crate) fn unnamed_file(&self) -> io::Result<File> {
+        let flags = nix::libc::O_TMPFILE;
+        OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(flags).open(self.directory.path())
+    }
+
     pub(crate) fn remove(&self, number: u64) {
         // What stays goes with the directory.
         let _ = fs::remove_file(self.path_of(number));

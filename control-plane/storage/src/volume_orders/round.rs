@@ -54,8 +54,8 @@ pub(super) async fn run(
         let ended = tokio::time::timeout(PROGRESS_INTERVAL, &mut followed).await;
         let n_bytes = carried.load(Ordering::Relaxed);
         if let Ok(result) = ended {
-            let (taken, RoundCost { pause, has_captured }) = result?;
-            return Ok(RoundOutcome { taken, pause, has_captured, n_bytes });
+            let (taken, RoundCost { pause, detour, has_captured }) = result?;
+            return Ok(RoundOutcome { taken, pause, detour, has_captured, n_bytes });
         }
         nodes.control.report_progress(format!("{} sent", size_for_people(n_bytes)));
     }
@@ -65,6 +65,7 @@ pub(super) async fn run(
 #[derive(Default)]
 struct RoundCost {
     pause: Duration,
+    detour: Option<String>,
     has_captured: bool,
 }
 
@@ -82,8 +83,9 @@ fn follow(link: &mut VolumeLink, source: &str, cost: &mut RoundCost) -> Result<T
         match link.reader.read()? {
             ArchiveRecord::Checkpoint => (),
             ArchiveRecord::Document(json) => match serde_json::from_slice(&json).map_err(io::Error::from)? {
-                RoundDocument::Message(StandbyMessage::Paused { millis }) => {
+                RoundDocument::Message(StandbyMessage::Paused { millis, detour }) => {
                     cost.pause = cost.pause.saturating_add(Duration::from_millis(millis));
+                    cost.detour = detour;
                 }
                 RoundDocument::Message(StandbyMessage::Captured(members)) => {
                     cost.has_captured = true;

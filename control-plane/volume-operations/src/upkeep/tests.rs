@@ -175,6 +175,7 @@ impl Scene {
                 OrderAnswer::Round(RoundOutcome {
                     taken: Ok(self.now()),
                     pause: self.pause,
+                    detour: (!self.pause.is_zero()).then(|| "The pause had to read 1 GiB".to_owned()),
                     has_captured: true,
                     n_bytes: 0,
                 })
@@ -233,6 +234,8 @@ fn a_new_leader_keeps_the_pace_of_a_standby() {
     scene.pause = Duration::from_millis(80);
     assert_eq!(scene.run(5), "round n2");
     assert_eq!(scene.standby(), Some((StandbyReason::IntervalLengthened, 20)));
+    let message = StandbyStatus::of(scene.view().object(&claim_key()).unwrap()).unwrap().message;
+    assert!(message.contains(". The pause had to read 1 GiB. The interval is 20s instead of 10s"), "{message}");
 
     scene.table = TaskTable::default();
     scene.upkeep = Upkeep::default();

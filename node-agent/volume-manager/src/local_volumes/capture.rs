@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_archive::{ProgressCheck, TreeSnapshot};
+use copepod_archive::{LastPassReads, ProgressCheck, TreeSnapshot};
 
 use super::{
     LocalVolumes, Occupation,
@@ -31,6 +31,8 @@ pub struct VolumeCapture {
     pub obstacle: Option<String>,
     /// Why the pause had to visit the files at rest too.
     pub watch_failure: Option<String>,
+    /// Why it cost more than the changed pages, as a sentence.
+    pub detour: Option<String>,
     /// For each volume, what has changed during the capture.
     pub changes: Vec<Option<String>>,
 }
@@ -45,7 +47,11 @@ impl VolumeCapture {
         }
 
         let changes = vec![None; snapshots.len()];
-        Ok(Some(VolumeCapture { moment: Instant::now(), pause: None, obstacle: None, watch_failure: None, changes }))
+        Ok(Some(VolumeCapture::without_pause(None, changes)))
+    }
+
+    fn without_pause(obstacle: Option<String>, changes: Vec<Option<String>>) -> VolumeCapture {
+        VolumeCapture { moment: Instant::now(), pause: None, obstacle, watch_failure: None, detour: None, changes }
     }
 }
 
@@ -112,7 +118,7 @@ impl LocalVolumes {
         };
         let changes = snapshots.iter_mut().map(|snapshot| snapshot.capture(false, check));
         let changes = changes.collect::<io::Result<_>>()?;
-        Ok(VolumeCapture { moment: Instant::now(), pause: None, obstacle, watch_failure: None, changes })
+        Ok(VolumeCapture::without_pause(obstacle, changes))
     }
 
     fn capture_paused(
@@ -133,8 +139,11 @@ impl LocalVolumes {
         drop(frozen);
 
         let watch_failure = watch_failure(snapshots).map(str::to_owned);
-        tracing::info!(?cgroups, ?pause, watch_failure, "paused pods to copy their volumes");
-        Ok(VolumeCapture { moment, pause: Some(pause), obstacle: None, watch_failure, changes })
+        let reads = || snapshots.iter().map(TreeSnapshot::last_pass_reads);
+        let n_bytes_read: u64 = reads().map(|reads| reads.n_bytes).sum();
+        let detour = reads().find_map(LastPassReads::detour);
+        tracing::info!(?cgroups, ?pause, n_bytes_read, watch_failure, "paused pods to copy their volumes");
+        Ok(VolumeCapture { moment, pause: Some(pause), obstacle: None, watch_failure, detour, changes })
     }
 }
 
@@ -144,7 +153,7 @@ fn watch_failure(snapshots: &[TreeSnapshot]) -> Option<&str> {
 
 /// Explains why a pause of so many seconds would be needed.
 fn too_slow(watch_failure: Option<&str>, seconds: &str) -> String {
-    let mut hint = "XFS and btrfs need no such copy of large files".to_owned();
+    let mut hint = "try again when the pods write less".to_owned();
     if let Some(why) = watch_failure {
         hint = format!("{hint}; every file has to be checked: {why}");
     }
@@ -157,9 +166,9 @@ mod tests {
 
     #[test]
     fn a_failed_watch_is_reported_in_addition_to_the_advice() {
-        assert!(too_slow(None, "30").ends_with("(XFS and btrfs need no such copy of large files)"));
+        assert!(too_slow(None, "30").ends_with("(try again when the pods write less)"));
 
         let message = too_slow(Some("too many files are in use"), "30");
-        assert!(message.contains("XFS and btrfs") && message.contains("too many files are in use"), "{message}");
+        assert!(message.contains("write less") && message.contains("too many files are in use"), "{message}");
     }
 }

@@ -60,6 +60,13 @@ struct RoundVolume<'a> {
     is_noted: bool,
 }
 
+#[derive(Default)]
+struct RoundPause {
+    length: Duration,
+    /// Why it cost more than the changes, as a sentence.
+    detour: Option<String>,
+}
+
 /// What is sent of a volume.
 enum RoundContent {
     Nothing,
@@ -70,7 +77,7 @@ enum RoundContent {
 
 impl OutgoingRound<'_> {
     pub fn send(&self, link: &mut VolumeLink) -> io::Result<()> {
-        let mut pause = Duration::ZERO;
+        let mut pause = RoundPause::default();
         let open_all = || self.round.members.iter().map(|member| self.open(member)).collect::<Result<Vec<_>, _>>();
         let mut volumes = link.keep_alive_during(open_all);
         if let Ok(volumes) = &mut volumes {
@@ -78,7 +85,8 @@ impl OutgoingRound<'_> {
         }
 
         let prepared = volumes.and_then(|volumes| link.keep_alive_during(|| self.prepare(volumes, &mut pause)));
-        link.send_document(&StandbyMessage::Paused { millis: pause.as_micros().div_ceil(1000) as u64 })?;
+        let millis = pause.length.as_micros().div_ceil(1000) as u64;
+        link.send_document(&StandbyMessage::Paused { millis, detour: pause.detour })?;
         let prepared = match prepared {
             Ok(prepared) => prepared,
             Err(failure) => return link.send_document(&StandbyMessage::Failed(failure)),
@@ -153,7 +161,7 @@ impl OutgoingRound<'_> {
     fn prepare<'m>(
         &self,
         volumes: Vec<RoundVolume<'m>>,
-        pause: &mut Duration,
+        pause: &mut RoundPause,
     ) -> Result<Vec<(RoundVolume<'m>, RoundContent, StandbyMarker)>, StandbyFailure> {
         let mut taken = self.now()?;
         let contents: Vec<RoundContent> = if self.round.is_last {
@@ -255,7 +263,11 @@ impl OutgoingRound<'_> {
     }
 
     /// Returns a time before the moment of the snapshots, too.
-    fn capture(&self, volumes: &[RoundVolume<'_>], pause: &mut Duration) -> io::Result<(Vec<TreeSnapshot>, Timestamp)> {
+    fn capture(
+        &self,
+        volumes: &[RoundVolume<'_>],
+        pause: &mut RoundPause,
+    ) -> io::Result<(Vec<TreeSnapshot>, Timestamp)> {
         let mut snapshots = Vec::new();
         for RoundVolume { root, mirror, .. } in volumes {
             let limit = StagingLimit::Temporary(u64::MAX);
@@ -280,7 +292,9 @@ impl OutgoingRound<'_> {
         let taken = self.now()?;
         let began = Instant::now();
         let capture = self.storage.capture(&mut snapshots, self.users, estimate, self.check)?;
-        *pause = match &capture.obstacle {
+        let every_file = capture.watch_failure.map(|why| format!("The pause had to check every file, because {why}"));
+        pause.detour = capture.detour.or(every_file);
+        pause.length = match &capture.obstacle {
             Some(_) => began.elapsed().min(PAUSE_MAX),
             None => capture.pause.unwrap_or_default(),
         };

@@ -1,7 +1,7 @@
 //! The side of a mirror that has the tree.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     fs::{File, OpenOptions},
     io::{self, BufReader, BufWriter, Seek, Write},
     ops::Range,
@@ -20,13 +20,18 @@ use crate::{
     copy::{read_blocks, write_back},
     file_status::FileStatus,
     malformed,
-    snapshot::{BLOCKWISE_BYTES_MIN, BlockwiseFiles, CapturedBlocks, FileBlock, settling_seconds},
+    snapshot::{BlockwiseFiles, CapturedBlocks, FileBlock, settling_seconds},
     staging::space_of,
     walk::{ExtendedAttributes, WalkObserver, walk, walk_with},
 };
 
 /// A database that changes a page costs a block. A manifest takes 32 bytes for each, which is 0.2% of the data.
 const BLOCK_BYTES: usize = 16 << 10;
+
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+/// One checksum covers so many unchanged blocks at most.
+const VERIFIED_BLOCKS_MAX: usize = 8;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -100,29 +105,33 @@ impl TreeMirror {
         Ok(is_shared)
     }
 
-    /// Plans a snapshot for the next pass. If copies of the changed files would take too much room, it will stage only the
-    /// blocks that differ from the last pass.
+    /// Plans a snapshot for the next pass. It will stage only the blocks that differ from the last pass, if the pages of
+    /// the large changed files can be traced, or if copies of those files would take too much room.
     pub fn plan_snapshot(&self, snapshot: &mut TreeSnapshot, check: ProgressCheck<'_>) -> io::Result<()> {
-        snapshot.plan(check)?;
-        if self.manifest.is_none() || !snapshot.is_cramped() {
+        let mut changed = snapshot.plan_and_list_large(check)?;
+        if self.manifest.is_none() {
+            snapshot.forgo_trace("the standby needs a complete copy");
+            return Ok(());
+        }
+        if changed.is_empty() && !snapshot.is_cramped() {
             return Ok(());
         }
 
-        let mut blockwise = BlockwiseFiles::with(BLOCK_BYTES as u64, BlockTagger::new(&self.key)?);
-        let mut old = self.last_pass()?;
-        let mut paths = WalkPaths::default();
-        walk(&self.root, i64::MIN, &mut |record, file| {
-            check()?;
-            let (Some(listed), Some(file)) = (paths.file_of(&record), file) else { return Ok(()) };
+        let mut walk = SentBlocksWalk {
+            blockwise: BlockwiseFiles::with(BLOCK_BYTES as u64, BlockTagger::new(&self.key)?),
+            wanted: changed.iter().map(|found| found.inode).collect(),
+            old: self.last_pass()?,
+            paths: WalkPaths::default(),
+            check,
+        };
+        walk_with(&self.root, i64::MIN, &mut walk)?;
 
-            let found = FileStatus::from(&file.metadata()?);
-            let is_wanted = found.space() >= BLOCKWISE_BYTES_MIN && !snapshot.is_known(&found, &found.fingerprint());
-            if is_wanted && old.find(&listed.name)?.is_some() {
-                blockwise.note_sent(&found, old.all_blocks()?);
-            }
-            Ok(())
-        })?;
-        snapshot.plan_blockwise(blockwise, check)
+        // All blocks of a new file would be staged, whereas its reflink takes no room.
+        changed.retain(|found| !snapshot.has_reflinks() || walk.blockwise.was_sent(found));
+        if snapshot.trace_pages(changed) || snapshot.is_cramped() {
+            snapshot.plan_blockwise(walk.blockwise, check)?;
+        }
+        Ok(())
     }
 
     /// Sends what has changed since the last pass, all but its end. During the last one, nothing may change.
@@ -209,6 +218,32 @@ impl WalkPaths {
     /// Returns the path of an entry of the present directory.
     fn path_of(&self, name: &[u8]) -> Vec<u8> {
         [self.0.last().map_or(&[][..], Vec::as_slice), name, &[0]].concat()
+    }
+}
+
+/// Finds the blocks that the receiver has of some files. It opens no others.
+struct SentBlocksWalk<'a> {
+    blockwise: BlockwiseFiles,
+    /// The numbers of their inodes.
+    wanted: HashSet<u64>,
+    old: ManifestReader,
+    paths: WalkPaths,
+    check: ProgressCheck<'a>,
+}
+
+impl WalkObserver for SentBlocksWalk<'_> {
+    fn recall(&mut self, found: &FileStatus, _: &ContentId) -> Option<ExtendedAttributes> {
+        (!self.wanted.contains(&found.inode)).then(Vec::new)
+    }
+
+    fn visit(&mut self, record: ArchiveRecord, file: Option<&File>) -> io::Result<()> {
+        (self.check)()?;
+        if let (Some(listed), Some(file)) = (self.paths.file_of(&record), file)
+            && self.old.find(&listed.name)?.is_some()
+        {
+            self.blockwise.note_sent(&FileStatus::from(&file.metadata()?), self.old.all_blocks()?);
+        }
+        Ok(())
     }
 }
 
@@ -328,7 +363,7 @@ impl ManifestReader {
             for id in ids {
                 let offset = u64::from_be_bytes(std::array::from_fn(|index| id[index]));
                 let tag = std::array::from_fn(|index| id[16 + index]);
-                blocks.push(FileBlock { offset, length: 0, tag, id: Some(id) });
+                blocks.push(FileBlock { offset, length: 0, tag, sum: 0, id: Some(id) });
             }
         }
         Ok(blocks)
@@ -403,22 +438,42 @@ impl MirrorPass<'_> {
         self.send_hole(position..size, is_patch)
     }
 
-    /// Does the same for a file that was captured in blocks. The receiver verifies only those that it is sent.
+    /// Does the same for a file that was captured in blocks.
     fn send_blocks(&mut self, captured: &CapturedBlocks<'_>, wanted: WantedFile) -> io::Result<()> {
         let mut position = 0;
-        for block in captured.blocks {
+        let mut unchanged = Vec::new();
+        for block in &captured.blocks {
+            let is_unchanged = wanted.is_patch && self.old.has(&block_id(block.offset, &block.tag))?;
+            if !is_unchanged || position < block.offset || unchanged.len() == VERIFIED_BLOCKS_MAX {
+                self.keep_run(&std::mem::take(&mut unchanged))?;
+            }
             self.send_hole(position..block.offset, wanted.is_patch)?;
-            position = block.offset + u64::from(block.length);
+            position = block.range().end;
 
-            let id = block_id(block.offset, &block.tag);
-            if wanted.is_patch && self.old.has(&id)? {
-                self.new.write(&ArchiveRecord::Known(vec![id]))?;
-                self.progress.n_seen += u64::from(block.length);
+            if is_unchanged {
+                unchanged.push(*block);
             } else {
                 self.send_data(block.offset, &captured.read(block)?, wanted.is_patch)?;
             }
         }
+        self.keep_run(&unchanged)?;
         self.send_hole(position..wanted.size, wanted.is_patch)
+    }
+
+    /// Lists adjacent blocks that the receiver has, and lets it verify them.
+    fn keep_run(&mut self, blocks: &[FileBlock]) -> io::Result<()> {
+        let Some((first, last)) = blocks.first().zip(blocks.last()) else { return Ok(()) };
+        let range = first.offset..last.range().end;
+        self.new
+            .write(&ArchiveRecord::Known(blocks.iter().map(|block| block_id(block.offset, &block.tag)).collect()))?;
+        self.progress.n_seen += range.end - range.start;
+
+        // A CRC is linear, so zeros can stand in for the data of a block whose sum is known.
+        let sum = blocks.iter().fold(0, |sum, block| {
+            let zeros = &ZEROS[..block.length as usize];
+            crc32c::crc32c_append(sum, zeros) ^ crc32c::crc32c(zeros) ^ block.sum
+        });
+        self.queue(FileStep::Verify.record(range, &sum.to_le_bytes()))
     }
 
     fn send_hole(&mut self, range: Range<u64>, is_patch: bool) -> io::Result<()> {

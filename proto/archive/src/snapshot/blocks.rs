@@ -9,7 +9,8 @@
 //! until few are left. A pass compares each block with the one that was sent, and stages it only if it differs. To the
 //! receiver a block is a chunk like any other, so every release can store and restore such a backup.
 //!
-//! A standby already has the blocks of its last round, and its mirror knows their tags.
+//! A standby already has the blocks of its last round, and its mirror knows their tags. Its large files are also captured
+//! this way whenever their pages can be traced, because a copy would cost their size in every round.
 
 use std::{
     collections::HashMap,
@@ -22,11 +23,15 @@ use std::{
 
 use bytes::Bytes;
 
+use super::{
+    WRITE_BACK_BYTES,
+    block_list::{BlockList, joined, overlaps},
+};
 use crate::{
     ContentId, ProgressCheck, StagingDirectory,
     block_tags::{BlockTag, BlockTagger},
     chunks::content_id,
-    copy::{in_stripes, read_blocks},
+    copy::{BLOCK_BYTES, extents_of, in_stripes, read_blocks, write_back},
     file_status::FileStatus,
     sender::TreeSender,
 };
@@ -43,9 +48,19 @@ pub(crate) struct FileBlock {
     pub offset: u64,
     pub length: u32,
     pub tag: BlockTag,
+    /// Its CRC-32C, by which a standby verifies its own copy.
+    pub sum: u32,
     /// What the receiver knows it by. Without one, the block is in the file's staged copy, at the same offset.
     pub id: Option<ContentId>,
 }
+
+impl FileBlock {
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.offset + u64::from(self.length)
+    }
+}
+
+type BlockSink<'a> = &'a mut dyn FnMut(&mut FileBlock, &[u8]) -> io::Result<()>;
 
 /// The blocks of the files that are captured this way, in the order of their offsets.
 pub(crate) struct BlockwiseFiles {
@@ -57,7 +72,7 @@ pub(crate) struct BlockwiseFiles {
     /// What was last sent of each file, by device and inode.
     sent: HashMap<(u64, u64), Vec<FileBlock>>,
     /// What a pass has found, by the number of the staged copy.
-    captured: HashMap<u32, Vec<FileBlock>>,
+    captured: HashMap<u32, BlockList>,
 }
 
 impl BlockwiseFiles {
@@ -93,6 +108,11 @@ impl BlockwiseFiles {
         self.sent.insert((found.device, found.inode), blocks);
     }
 
+    /// Returns whether the receiver has an earlier version of a file.
+    pub fn was_sent(&self, found: &FileStatus) -> bool {
+        self.sent.contains_key(&(found.device, found.inode))
+    }
+
     /// Sends the blocks of a file that the receiver is missing, while the file may change. Returns their size.
     pub fn send_ahead(
         &mut self,
@@ -124,35 +144,68 @@ impl BlockwiseFiles {
         Ok(n_sent)
     }
 
-    /// Writes the blocks that the receiver is missing to the new copy `number`. Returns whether they fit.
+    /// Writes the blocks that the receiver is missing to the copy `number`, which is new or has an earlier version. If
+    /// `changed` says where the file can differ from that, the rest is not read.
+    ///
+    /// Returns how many bytes were read, or `None` if the blocks do not fit. After any failure the copy has no blocks.
     pub fn stage(
         &mut self,
         (place, number): (&StagingDirectory, u32),
-        file: &File,
-        found: &FileStatus,
+        (file, found): (&File, &FileStatus),
+        changed: Option<Vec<Range<u64>>>,
+        is_last: bool,
         check: ProgressCheck<'_>,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Option<u64>> {
+        let earlier = self.captured.remove(&number);
         let n_staged = AtomicU64::new(0);
         let block_bytes = self.block_bytes(found).unwrap_or(BLOCKWISE_BYTES_MIN);
         let staged = place.open(number.into()).and_then(|copy| {
-            in_stripes(found.size, &|range| {
-                self.read(file, found, range, check, &mut |block, bytes| {
-                    if block.id.is_some() {
-                        return Ok(());
-                    }
+            let write = |block: &mut FileBlock, bytes: &[u8]| {
+                if block.id.is_some() || earlier.as_ref().and_then(|list| list.find(block.offset)) == Some(*block) {
+                    return Ok(());
+                }
 
-                    let n_before = n_staged.fetch_add(block_bytes, Ordering::Relaxed);
-                    if n_before.is_multiple_of(STAGING_STEP_BYTES) && place.room() < STAGING_STEP_BYTES {
-                        return Err(io::ErrorKind::StorageFull.into());
-                    }
-                    copy.write_all_at(bytes, block.offset)
-                })
-            })
+                let n_before = n_staged.fetch_add(block_bytes, Ordering::Relaxed);
+                if n_before.is_multiple_of(STAGING_STEP_BYTES) && place.room() < STAGING_STEP_BYTES {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+                copy.write_all_at(bytes, block.offset)
+            };
+
+            let read = match earlier.as_ref().zip(changed) {
+                Some((earlier, changed)) => {
+                    let extents = joined(extents_of(file, found.size)?.into_iter());
+                    let outdated = earlier.outdated(changed, &extents);
+                    let ranges = outdated.iter().flat_map(|run| overlaps(&extents, run));
+                    let blocks = self.read_ranges(file, found, ranges, check, &mut { write })?;
+                    (blocks, Some((outdated, extents)))
+                }
+                None => {
+                    (in_stripes(found.size, &|it| self.read(file, found, it, check, &mut { write }))?.concat(), None)
+                }
+            };
+            if !is_last && n_staged.load(Ordering::Relaxed) > WRITE_BACK_BYTES {
+                write_back(&copy)?;
+            }
+            Ok(read)
         });
 
-        let Some(stripes) = place.unless_full(number.into(), staged)? else { return Ok(false) };
-        self.captured.insert(number, stripes.concat());
-        Ok(true)
+        let Some((blocks, part)) = place.unless_full(number.into(), staged)? else { return Ok(None) };
+        let n_read = blocks.iter().map(|block| u64::from(block.length)).sum();
+        let list = match earlier.zip(part) {
+            Some((mut list, (outdated, extents))) => {
+                list.update(&outdated, blocks, extents);
+                list
+            }
+            None => BlockList::new(block_bytes, blocks),
+        };
+        self.captured.insert(number, list);
+        Ok(Some(n_read))
+    }
+
+    /// Returns whether the copy `number` has blocks.
+    pub fn has(&self, number: u32) -> bool {
+        self.captured.contains_key(&number)
     }
 
     /// Forgets the blocks of a copy that has been removed.
@@ -164,15 +217,17 @@ impl BlockwiseFiles {
     pub fn is_unchanged(&self, number: u32, file: &File, check: ProgressCheck<'_>) -> io::Result<bool> {
         let found = FileStatus::from(&file.metadata()?);
         let stripes = in_stripes(found.size, &|range| self.read(file, &found, range, check, &mut |_, _| Ok(())))?;
-        Ok(self.captured.get(&number) == Some(&stripes.concat()))
+        Ok(self.captured.get(&number).map(BlockList::to_vec) == Some(stripes.concat()))
     }
 
     /// Returns the blocks of the copy `number`, for a file whose entry has this size.
-    pub fn captured(&self, number: u32, size: u64) -> io::Result<&[FileBlock]> {
-        let blocks = self.captured.get(&number).ok_or_else(|| io::Error::other("the snapshot has lost a file"))?;
+    pub fn captured(&self, number: u32, size: u64) -> io::Result<Vec<FileBlock>> {
+        let list = self.captured.get(&number).ok_or_else(|| io::Error::other("the snapshot has lost a file"))?;
 
         // A file is longer than its entry only if it grew during the capture, which is reported as a change.
-        Ok(&blocks[..blocks.partition_point(|block| block.offset + u64::from(block.length) <= size)])
+        let mut blocks = list.to_vec();
+        blocks.retain(|block| block.range().end <= size);
+        Ok(blocks)
     }
 
     /// Reads a block from a file. `None` if the file has other data there.
@@ -192,31 +247,69 @@ impl BlockwiseFiles {
         found: &FileStatus,
         range: Range<u64>,
         check: ProgressCheck<'_>,
-        take: &mut dyn FnMut(&mut FileBlock, &[u8]) -> io::Result<()>,
+        take: BlockSink<'_>,
     ) -> io::Result<Vec<FileBlock>> {
+        let mut blocks = Vec::new();
+        read_blocks(file, range, check, &mut |offset, bytes| self.cut(found, offset, bytes, &mut blocks, take))?;
+        Ok(blocks)
+    }
+
+    /// Does the same for ranges that have no holes, without a search for holes in each. If the file has shrunk, the
+    /// rest counts as zeros until the next pass.
+    fn read_ranges(
+        &self,
+        file: &File,
+        found: &FileStatus,
+        ranges: impl Iterator<Item = Range<u64>>,
+        check: ProgressCheck<'_>,
+        take: BlockSink<'_>,
+    ) -> io::Result<Vec<FileBlock>> {
+        let mut blocks = Vec::new();
+        let mut buffer = vec![0; BLOCK_BYTES as usize];
+        for mut range in ranges {
+            while !range.is_empty() {
+                check()?;
+                let length = (range.end - range.start).min(BLOCK_BYTES - range.start % BLOCK_BYTES);
+                let bytes = &mut buffer[..length as usize];
+                match file.read_exact_at(bytes, range.start) {
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bytes.fill(0),
+                    read => read?,
+                }
+                self.cut(found, range.start, bytes, &mut blocks, take)?;
+                range.start += length;
+            }
+        }
+        Ok(blocks)
+    }
+
+    /// Cuts data of a file into blocks, passes each to `take`, and appends it to `blocks`.
+    fn cut(
+        &self,
+        found: &FileStatus,
+        mut offset: u64,
+        mut rest: &[u8],
+        blocks: &mut Vec<FileBlock>,
+        take: BlockSink<'_>,
+    ) -> io::Result<()> {
         let sent = self.sent.get(&(found.device, found.inode)).map_or(&[][..], Vec::as_slice);
         let block_bytes = self.block_bytes(found).unwrap_or(BLOCKWISE_BYTES_MIN);
-        let mut blocks = Vec::new();
         let mut scratch = Vec::new();
 
-        read_blocks(file, range, check, &mut |mut offset, mut rest| {
-            while !rest.is_empty() {
-                let length = (block_bytes - offset % block_bytes).min(rest.len() as u64);
-                let (bytes, later) = rest.split_at(length as usize);
-                let tag = self.tagger.tag(bytes, &mut scratch)?;
+        while !rest.is_empty() {
+            let length = (block_bytes - offset % block_bytes).min(rest.len() as u64);
+            let (bytes, later) = rest.split_at(length as usize);
+            let tag = self.tagger.tag(bytes, &mut scratch)?;
 
-                let earlier = sent.binary_search_by_key(&offset, |block| block.offset).ok().map(|index| sent[index]);
-                let same = earlier.filter(|earlier| earlier.tag == tag);
-                let mut block = FileBlock { offset, length: length as u32, tag, id: same.and_then(|same| same.id) };
-                take(&mut block, bytes)?;
-                blocks.push(block);
+            let earlier = sent.binary_search_by_key(&offset, |block| block.offset).ok().map(|index| sent[index]);
+            let id = earlier.filter(|earlier| earlier.tag == tag).and_then(|same| same.id);
+            let mut block = FileBlock { offset, length: length as u32, tag, sum: crc32c::crc32c(bytes), id };
+            take(&mut block, bytes)?;
+            blocks.push(block);
 
-                offset += length;
-                rest = later;
-            }
-            Ok(())
-        })?;
-        Ok(blocks)
+            offset += length;
+            rest = later;
+        }
+        Ok(())
     }
 }
 

@@ -148,6 +148,6 @@ fn split_handle(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     }
 }
 
-fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }

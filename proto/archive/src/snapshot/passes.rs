@@ -3,7 +3,7 @@
 use std::{collections::HashMap, io, mem};
 
 use super::{
-    TreeSnapshot,
+    LastPassReads, TreeSnapshot,
     listing::{ListedRecords, ListingLayer, PackedRecords},
     walks::{CheckingWalk, CopyingWalk, OpenedFilesWalk},
     watch::TreeWatch,
@@ -22,13 +22,25 @@ impl TreeSnapshot {
         self.pass(watch, selection, false, check)?;
 
         self.stale.extend(self.files.forget_unseen(self.n_passes, is_complete));
-        mem::take(&mut self.stale).into_iter().for_each(|copy| self.remove(copy));
+        for copy in mem::take(&mut self.stale) {
+            self.remove(copy);
+            self.blockwise.iter_mut().for_each(|blockwise| blockwise.forget(copy.number));
+        }
         Ok(())
     }
 
     /// The last pass. Returns what changed during it, if anything did: then the snapshot is of no one moment. Unless the
     /// writers are paused, it reads the files that are not settled once more to find out.
     pub fn capture(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
+        self.reads = LastPassReads::default();
+        let change = self.take_last_pass(is_paused, check)?;
+        if is_paused && change.is_none() {
+            self.end_trace();
+        }
+        Ok(change)
+    }
+
+    fn take_last_pass(&mut self, is_paused: bool, check: ProgressCheck<'_>) -> io::Result<Option<String>> {
         // An event follows its change, so only writers that are paused have none on its way.
         if is_paused && let Some((watch, selection)) = self.take_watch(true) {
             self.pass(Some(watch), selection, true, check)?;
@@ -83,6 +95,9 @@ impl TreeSnapshot {
         self.watch = None;
         if matches!(selection, TreeSelection::All) {
             self.listing.clear();
+        }
+        if let Ok(trace) = &self.trace {
+            trace.begin_pass(is_last);
         }
 
         let root = self.root.clone();

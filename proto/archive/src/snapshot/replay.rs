@@ -23,7 +23,7 @@ pub(crate) struct CapturedFile<'a> {
 
 /// A file of which only the blocks were staged that the receiver is missing.
 pub(crate) struct CapturedBlocks<'a> {
-    pub blocks: &'a [FileBlock],
+    pub blocks: Vec<FileBlock>,
     file: &'a CapturedFile<'a>,
     blockwise: &'a BlockwiseFiles,
     staged: File,
@@ -76,7 +76,8 @@ type CaptureVisitor<'a> = &'a mut dyn FnMut(ArchiveRecord, Option<CapturedFile<'
 
 impl TreeSnapshot {
     /// Passes on the records of the tree. Only files that were settled have a fingerprint.
-    pub(crate) fn replay(self, visit: CaptureVisitor<'_>) -> io::Result<()> {
+    pub(crate) fn replay(mut self, visit: CaptureVisitor<'_>) -> io::Result<()> {
+        self.end_trace();
         let mut path = Vec::new();
         for listed in self.records() {
             let (mut record, kept) = listed?;
@@ -106,7 +107,8 @@ impl TreeSnapshot {
     }
 
     /// Sends the tree, all but its end. Returns the first file that had no copy and has changed since the capture.
-    pub fn send(self, link: &mut VolumeLink, deduplicates: bool) -> io::Result<Option<String>> {
+    pub fn send(mut self, link: &mut VolumeLink, deduplicates: bool) -> io::Result<Option<String>> {
+        self.end_trace();
         let mut sender = TreeSender::new(link, self.known.clone(), deduplicates)?;
         let (mut path, mut first_change) = (Vec::new(), None);
         for listed in self.records() {
@@ -204,7 +206,7 @@ fn send_blocks(sender: &mut TreeSender<'_>, mut entry: TreeEntry, file: &Capture
 
     entry.kind = TreeEntryKind::File { size, fingerprint: file.kept.is_settled.then_some(file.kept.version) };
     sender.send_entry(entry)?;
-    for block in captured.blocks {
+    for block in &captured.blocks {
         match block.id {
             Some(id) => sender.push_known_chunk(block.offset, block.length, id)?,
             None => sender.push_chunk(block.offset, captured.read(block)?.into())?,

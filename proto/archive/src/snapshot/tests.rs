@@ -3,6 +3,8 @@
 mod ahead;
 mod blocks;
 mod heap;
+mod page_trace;
+mod page_writer;
 mod watch;
 
 use std::{

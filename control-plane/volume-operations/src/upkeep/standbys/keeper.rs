@@ -111,6 +111,8 @@ struct KeeperCycle {
     /// The node to which the second round goes.
     replacement: Option<String>,
     pause: Duration,
+    /// Why a pause had to read more than the changes.
+    detour: Option<String>,
     has_captured: bool,
     n_bytes: u64,
 }
@@ -332,6 +334,7 @@ impl StandbyKeeper {
         };
 
         self.cycle.pause = self.cycle.pause.saturating_add(outcome.pause);
+        self.cycle.detour = outcome.detour.or(self.cycle.detour.take());
         self.cycle.has_captured |= outcome.has_captured;
         self.cycle.n_bytes += outcome.n_bytes;
         if let Some(volume) = self.task.volumes.first() {
@@ -451,20 +454,22 @@ impl StandbyKeeper {
     }
 
     fn success(&self) -> (StandbyReason, String) {
-        let state = format!(
+        let mut state = format!(
             "node {} has all writes from before {}; the last round paused the pods for {} ms and sent {}",
             self.status.node.as_deref().unwrap_or_default(),
             self.status.taken.map(rfc3339).unwrap_or_default(),
             self.cycle.pause.as_millis(),
             size_for_people(self.cycle.n_bytes)
         );
+        if let Some(detour) = &self.cycle.detour {
+            state = format!("{state}. {detour}");
+        }
         if self.interval <= self.duty.interval {
             return (StandbyReason::UpToDate, state);
         }
         let [interval, asked] = [self.interval, self.duty.interval].map(format_interval);
         let message = format!(
-            "{state}. The interval is {interval} instead of {asked}, so that pauses take under 0.5 % of the time. They \
-             are shorter with fewer files, and on XFS or btrfs, where changed files need not be read in the pause"
+            "{state}. The interval is {interval} instead of {asked}, so that pauses take under 0.5 % of the time"
         );
         (StandbyReason::IntervalLengthened, message)
     }

@@ -27,14 +27,14 @@ fn update_rows(file: &File, step: usize, row: &[u8]) {
 }
 
 /// Returns what `send` puts on a link.
-fn bytes_sent(send: impl FnOnce(&mut VolumeLink)) -> Vec<u8> {
+pub(super) fn bytes_sent(send: impl FnOnce(&mut VolumeLink)) -> Vec<u8> {
     let wire = tempfile::NamedTempFile::new().unwrap();
     send(&mut VolumeLink::new(io::empty(), wire.reopen().unwrap()));
     fs::read(wire.path()).unwrap()
 }
 
 /// Plays a repository: keeps the chunks that came ahead, and restores the tree that refers to them.
-fn restore(ahead: &[u8], tree: &[u8], to: &Path) {
+pub(super) fn restore(ahead: &[u8], tree: &[u8], to: &Path) {
     let mut stored = HashMap::new();
     let mut records = RecordReader::new(ahead, 0);
     while let Ok(record) = records.read() {

@@ -13,10 +13,10 @@ use std::{
 use super::*;
 
 /// A small file system of the test's own, which the events of other tests do not reach.
-struct LoopDisk(tempfile::TempDir);
+pub(super) struct LoopDisk(tempfile::TempDir);
 
 impl LoopDisk {
-    fn new(kind: &str) -> LoopDisk {
+    pub fn new(kind: &str) -> LoopDisk {
         let image = tempfile::NamedTempFile::new().unwrap();
         image.as_file().set_len(512 << 20).unwrap();
         assert!(Command::new(format!("mkfs.{kind}")).arg("-q").arg(image.path()).status().unwrap().success());
@@ -27,7 +27,7 @@ impl LoopDisk {
     }
 
     /// Creates a volume with so many files in each of its four directories.
-    fn scene(&self, n_files: usize) -> Scene {
+    pub fn scene(&self, n_files: usize) -> Scene {
         let directory = tempfile::tempdir_in(self.0.path()).unwrap();
         let volume = directory.path().join("volume");
         for folder in ["", "a", "a/b", "c"] {
@@ -65,12 +65,13 @@ fn open_as_application(path: &Path) -> File {
     file
 }
 
-/// Writes the first byte of a file with Linux' asynchronous I/O.
-fn write_asynchronously(file: &File, byte: u8) {
+/// Writes to a file with Linux' asynchronous I/O, and waits for the result.
+pub(super) fn write_asynchronously(file: &File, bytes: &[u8], offset: u64) {
     const WRITE: u64 = 1;
 
     // These are a `struct iocb` and a `struct io_event`.
-    let request = [0, 0, WRITE | ((file.as_raw_fd() as u64) << 32), &raw const byte as u64, 1, 0, 0, 0];
+    let request =
+        [0, 0, WRITE | ((file.as_raw_fd() as u64) << 32), bytes.as_ptr() as u64, bytes.len() as u64, offset, 0, 0];
     let requests = [request.as_ptr()];
     let mut event = [0_i64; 4];
     let mut context = 0_u64;
@@ -82,7 +83,7 @@ fn write_asynchronously(file: &File, byte: u8) {
         libc::syscall(libc::SYS_io_getevents, context, 1_usize, 1_usize, event.as_mut_ptr(), 0_usize);
         libc::syscall(libc::SYS_io_destroy, context);
     }
-    assert_eq!(event[2], 1);
+    assert_eq!(event[2], bytes.len() as i64);
 }
 
 /// Changes a volume, and a directory beside it, in ways that are drawn from a seed.
@@ -154,7 +155,7 @@ impl RandomWriter {
             14 => self.mappings.push(mapped(&open_as_application(&file))),
             15 => self.open_files.push(open_as_application(&file)),
             16 if !self.open_files.is_empty() => {
-                write_asynchronously(&self.open_files[number % self.open_files.len()], number as u8);
+                write_asynchronously(&self.open_files[number % self.open_files.len()], &[number as u8], 0);
             }
             17 => File::open(directory)?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(number as u64))?,
             _ => self.mappings.iter().for_each(|byte| byte.store(number as u8, Ordering::SeqCst)),

@@ -90,6 +90,7 @@ impl VolumeWorld {
         OrderProgress::Ended(OrderAnswer::Round(RoundOutcome {
             taken,
             pause: Duration::ZERO,
+            detour: None,
             has_captured,
             n_bytes: 0,
         }))
