@@ -331,7 +331,10 @@ impl<'a> Transactions<'a> {
     /// Asks what all manifests would lead to as one transaction.
     pub async fn forecast_whole(&self) -> ForecastResult {
         let all: Vec<&ObjectManifest> = self.manifests.iter().collect();
-        forecast::ask(self.client, encode(&self.part_request(&all, &(0..all.len()), false))?).await
+
+        // Only a dry run may refer to promoted images that are not linked yet.
+        let dry_run = self.request.release.as_ref().is_some_and(|order| order.images_from.is_some());
+        forecast::ask(self.client, encode(&self.part_request(&all, &(0..all.len()), dry_run))?).await
     }
 
     /// The kinds that results may be of, besides the built-in ones.

@@ -277,7 +277,8 @@ impl<'a> SourceProject<'a> {
 
         for image in chosen {
             let commits = self.commits_of(image, &builders)?;
-            let commit = if commits.contains(&head) { head } else { commits[0] };
+            let nearest = [head, head.trim_end_matches("-dirty")].into_iter().find(|it| commits.contains(it));
+            let commit = nearest.unwrap_or(commits[0]);
             if commit == head && !is_dirty(head) {
                 continue;
             }
@@ -365,8 +366,12 @@ impl<'a> SourceProject<'a> {
             }
         }
 
-        let fix = "use the same value in both namespaces and build again, or read it at run time; \
-                   `apply --build` builds a separate image";
+        let fix = if built.is_some() {
+            "use the same value in both namespaces and build again, or read it at run time; `apply --build` builds a \
+             separate image"
+        } else {
+            "to compare the values, deploy the source with `apply --build`, and promote with the role edit there"
+        };
         let hazards = found.into_iter().map(|(entry, why)| {
             let effect =
                 format!("deploy the image {} of {}, which was built with {why}", image.promoted.image, self.title());
