@@ -8,11 +8,11 @@ use copepod_api::{
     previews::{DOMAIN_ANNOTATION, OpenedPreview, path},
     resource::{CONFIG_MAPS, PERSISTENT_VOLUMES},
 };
-use copepod_store::ClusterStore;
+use copepod_store::{ClusterStore, View};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{As, Http, MERGE, TestApiServer, client::TestResponse, cluster, map};
+use super::{As, Http, MERGE, TestApiServer, client::TestResponse, cluster, map, memory::MemoryDoor};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 const PREVIEW: &str = "/api/v1/namespaces/default-pr-1";
@@ -37,6 +37,10 @@ impl Parent {
         parent
     }
 
+    fn view(&self) -> View {
+        MemoryDoor(self.server.memory.clone()).view()
+    }
+
     fn set_level(&self, level: ClusterLevel) {
         let key = Key::new(CONFIG_MAPS, ClusterLevel::NAMESPACE, ClusterLevel::CONFIG_MAP);
         let metadata = json!({"namespace": key.namespace(), "name": key.name()});
@@ -46,7 +50,7 @@ impl Parent {
 
     /// Does the work of the controller that fills an aggregated role.
     fn aggregate(&self, name: &str) {
-        let view = self.server.memory.view();
+        let view = self.view();
         let label = format!("rbac.authorization.k8s.io/aggregate-to-{name}");
         let parts = view.objects(&CLUSTER_ROLES, None).filter(|role| role.meta.labels.contains_key(&label));
 
@@ -123,9 +127,9 @@ async fn a_new_preview_gets_variables_logins_and_limits_and_nothing_else() {
     let limits = json!([{"type": "Container", "default": {"memory": "64Mi"}}]);
     memory.write("limitranges", json!({"metadata": {"name": "range"}, "spec": {"limits": limits}}));
 
-    let revision = memory.view().revision();
+    let revision = parent.view().revision();
     let planned = succeeded(parent.ci.post(&format!("{}?dryRun=All", path("default", "pr-1")), &json!({})).await);
-    assert_eq!(memory.view().revision(), revision);
+    assert_eq!(parent.view().revision(), revision);
 
     let opened = succeeded(parent.open("pr-1").await);
     assert_eq!(opened, planned);
@@ -150,7 +154,7 @@ async fn a_renewal_moves_the_expiry_retries_copies_and_keeps_the_rest() {
     let parent = Parent::new().await;
     let memory = &parent.server.memory;
     let remaining =
-        || memory.view().preview("default-pr-1").unwrap().expires_at.unwrap().duration_since(Timestamp::now());
+        || parent.view().preview("default-pr-1").unwrap().expires_at.unwrap().duration_since(Timestamp::now());
     succeeded(parent.open("pr-1").await);
     assert_eq!(remaining().as_hours(), 71);
     let password = parent.password().await;
@@ -168,7 +172,7 @@ async fn a_renewal_moves_the_expiry_retries_copies_and_keeps_the_rest() {
     assert_eq!((&renewed["isNew"], remaining().as_hours()), (&json!(false), 1));
     assert_eq!(parent.password().await, password);
     assert!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names().is_empty());
-    assert!(!memory.view().object(&key).unwrap().meta.annotations.contains_key(COPY_ERROR_ANNOTATION));
+    assert!(!parent.view().object(&key).unwrap().meta.annotations.contains_key(COPY_ERROR_ANNOTATION));
 }
 
 #[tokio::test]

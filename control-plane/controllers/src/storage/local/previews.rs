@@ -134,7 +134,7 @@ mod tests {
         world.create("storage.k8s.io", "storageclasses", "StorageClass", "", "local", class);
 
         for (name, node) in [("db", "n1"), ("files", "n1"), ("far", "n2")] {
-            let claim = json!({"spec": {"volumeName": name}});
+            let claim = json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}});
             world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", name, claim);
             let uid = world.view.get::<PersistentVolumeClaim>("default", name).unwrap().uid().to_owned();
             let spec = json!({
