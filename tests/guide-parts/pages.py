@@ -57,8 +57,9 @@ NEEDS = {
     "daily-commands": ["releases"],
     "volumes": ["daily-commands"],
     "manifests": ["releases"],
-    "status": ["volumes"],
-    "backup": ["volumes"],
+    "previews": ["volumes"],
+    "status": ["previews"],
+    "backup": ["previews"],
     "failures": ["backup", "machines"],
     "restore": ["failures"],
 }
