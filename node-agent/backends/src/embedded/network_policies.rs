@@ -144,7 +144,8 @@ impl PolicyCompiler {
         }
 
         self.previews.retain(|(scope, _), _| !stale.iter().any(|key| **key == *scope.policy()));
-        if !stale.is_empty() || changed(&before.namespaces, &now.namespaces).next().is_some() {
+        let has_other_servers = changed(&before.slices, &now.slices).flat_map(|it| it.2).any(rules::has_api_servers);
+        if !stale.is_empty() || has_other_servers || changed(&before.namespaces, &now.namespaces).next().is_some() {
             let is_bounded = |pod: &&Arc<PolicyPod>| [before, now].iter().any(|it| it.preview_parent(pod).is_some());
             due.extend(self.attached.values().chain(listed).filter(is_bounded).flat_map(|pod| &pod.addresses));
         }
@@ -333,7 +334,9 @@ impl PolicyCompiler {
             isolation.egress.get_or_insert_with(|| [Arc::new(boundary.default_rules())].into());
         }
         if let Some((pod, parent)) = pods.iter().find_map(|pod| Some((pod, cluster.preview_parent(pod)?))) {
-            let scope = PreviewScope { namespace: pod.namespace.clone(), parent: parent.to_owned() };
+            let slices = cluster.slices.values().filter(|slice| rules::has_api_servers(slice));
+            let servers = slices.flat_map(|slice| slice.endpoints.keys()).map(|address| (*address).into()).collect();
+            let scope = PreviewScope { namespace: pod.namespace.clone(), parent: parent.to_owned(), servers };
             let parts = [BoundaryPart::Ingress, BoundaryPart::Egress, BoundaryPart::Outside]
                 .map(|part| self.compile_boundary((scope.clone(), part), cluster, changes));
             let [ingress, egress, outside] = parts.each_ref().map(|compiled| compiled.rules.clone());

@@ -23,6 +23,8 @@ pub enum BoundaryPart {
 pub struct PreviewScope {
     pub namespace: String,
     pub parent: String,
+    /// The addresses of the API servers, which need not be nodes.
+    pub servers: Vec<cidr::IpNet>,
 }
 
 impl PreviewScope {
@@ -51,7 +53,8 @@ impl PreviewScope {
             let in_parent = PolicyPod { namespace: self.parent.clone(), ..PolicyPod::default() };
             for AllowedTraffic { peers, ports } in rules::allowed(policy, false, &in_parent, sets) {
                 let (named, ranges): (Vec<_>, Vec<_>) = peers.into_iter().partition(is_named);
-                let peers = if part == BoundaryPart::Egress { named } else { outside_cluster(&ranges, layout) };
+                let peers =
+                    if part == BoundaryPart::Egress { named } else { outside_cluster(&ranges, layout, &self.servers) };
                 allowed.push(AllowedTraffic { peers, ports });
             }
         }
@@ -72,14 +75,14 @@ fn is_named(peers: &PolicyPeers) -> bool {
     }
 }
 
-/// Removes the addresses of pods and Services from ranges.
-fn outside_cluster(peers: &[PolicyPeers], layout: &NetworkLayout) -> Vec<PolicyPeers> {
+/// Removes the addresses of pods, Services and servers from ranges.
+fn outside_cluster(peers: &[PolicyPeers], layout: &NetworkLayout, servers: &[cidr::IpNet]) -> Vec<PolicyPeers> {
     let mut blocks = Vec::new();
     for family in layout.families() {
         let Some(everything) = family.pods.first().map(|pods| cidr::IpNet::new_assert(pods.addr(), 0).trunc()) else {
             continue;
         };
-        let internal = || family.pods.iter().chain(&family.services).copied();
+        let internal = || family.pods.iter().chain(&family.services).chain(servers).copied();
 
         for block in rules::blocks_within(peers, everything) {
             let PolicyPeers::Block { range, mut except } = block else { continue };

@@ -9,7 +9,7 @@ use copepod_api::cidr::{IpNet, Ipv6PodRange};
 use copepod_interfaces::ClusterNetworkState;
 use copepod_network::{AllowedTraffic, PolicyPeers, PolicyPorts, PolicyRules};
 
-use super::rules::blocks_within;
+use super::rules::{blocks_within, has_api_servers};
 use crate::embedded::services::protocol;
 
 /// The destinations that the pods of a rehearsal may reach.
@@ -35,7 +35,7 @@ impl RehearsalBoundary {
         }
 
         let mut servers = Vec::new();
-        for slice in cluster.slices.values().filter(|it| it.namespace == "default" && it.service == "kubernetes") {
+        for slice in cluster.slices.values().filter(|slice| has_api_servers(slice)) {
             for port in slice.ports.iter().filter_map(|port| u16::try_from(port.port).ok()) {
                 let ports = PolicyPorts { protocol: protocol("TCP"), first: port, last: port };
                 servers.extend(slice.endpoints.keys().map(|address| (IpNet::from(*address), ports)));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use copepod_api::{CollectMap, cidr, compose::isolation::project_of, selector::LabelSelector};
-use copepod_interfaces::PolicyPod;
+use copepod_interfaces::{EndpointSliceData, PolicyPod};
 use copepod_network::{AllowedTraffic, PeerSetName, PolicyPeers, PolicyPorts};
 use k8s_openapi::{
     api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec},
@@ -106,6 +106,10 @@ pub fn allows_dns(spec: &NetworkPolicySpec) -> bool {
         let is_open = listed.is_empty() || ports.clone().any(covers_dns);
         ports.any(names_dns) || is_open && (peers.is_empty() || peers.iter().any(has_name_server))
     })
+}
+
+pub fn has_api_servers(slice: &EndpointSliceData) -> bool {
+    slice.namespace == "default" && slice.service == "kubernetes"
 }
 
 /// Returns the intersection of address blocks with `bounds`.

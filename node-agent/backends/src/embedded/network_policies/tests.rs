@@ -333,3 +333,13 @@ fn a_pod_of_a_preview_is_bounded_before_its_node_knows_the_namespace() {
     pod.labels.insert(copepod_api::previews::PARENT_LABEL.into(), "staging".into());
     assert_eq!(boundary(&policies(&ClusterNetworkState::default(), &[pod])), "in[1] out[1] outside[]");
 }
+
+#[test]
+fn a_range_does_not_open_the_api_servers_to_a_preview() {
+    let mut cluster = with_preview("staging/previews", json!([{"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}]));
+    let endpoints = [(IpAddr::from([192, 0, 2, 9]), Default::default())].into();
+    let (namespace, service) = ("default".to_owned(), "kubernetes".to_owned());
+    let slice = copepod_interfaces::EndpointSliceData { namespace, service, endpoints, ..Default::default() };
+    cluster.slices.insert("default/kubernetes".into(), slice.into());
+    assert_eq!(boundary(&policies(&cluster, &[])), "in[1+2] out[1+2] outside[192.0.2.0/24-192.0.2.9/32]");
+}
