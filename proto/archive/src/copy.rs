@@ -9,7 +9,7 @@ use std::{
 
 use nix::{
     errno::Errno,
-    fcntl::{FallocateFlags, fallocate},
+    fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise},
     libc,
 };
 
@@ -59,6 +59,20 @@ pub(crate) fn begin_write_back(file: &File, range: Range<u64>) {
     let length = range.end - range.start;
     // SAFETY: the descriptor is open, and the call takes no pointer.
     unsafe { libc::sync_file_range(file.as_raw_fd(), range.start as i64, length as i64, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// Makes reads through this descriptor cache single pages. The kernel's read-ahead creates large folios, and a trace can
+/// only report a complete folio as changed.
+pub(crate) fn forgo_read_ahead(file: &File) {
+    let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
+}
+
+/// Has the disk begin to read a range, also into single pages.
+pub(crate) fn prefetch_pages(file: &File, range: Range<u64>) {
+    if !range.is_empty() {
+        let length = (range.end - range.start) as i64;
+        let _ = posix_fadvise(file, range.start as i64, length, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+    }
 }
 
 /// Makes `target` equal to the first `size` bytes of `source`, holes included.

@@ -31,7 +31,7 @@ use crate::{
     ContentId, ProgressCheck, StagingDirectory,
     block_tags::{BlockTag, BlockTagger},
     chunks::content_id,
-    copy::{BLOCK_BYTES, extents_of, in_stripes, read_blocks, write_back},
+    copy::{BLOCK_BYTES, extents_of, forgo_read_ahead, in_stripes, prefetch_pages, read_blocks, write_back},
     file_status::FileStatus,
     sender::TreeSender,
 };
@@ -41,6 +41,9 @@ pub(crate) const BLOCKWISE_BYTES_MIN: u64 = 128 << 10;
 
 /// Staged blocks are written in steps of this size, for each of which there must be room.
 const STAGING_STEP_BYTES: u64 = 256 << 10;
+
+/// The disk is asked for data this far ahead of a complete read.
+const PREFETCH_BYTES: u64 = 4 << 20;
 
 /// One block of a file, as it was when it was read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -250,7 +253,12 @@ impl BlockwiseFiles {
         take: BlockSink<'_>,
     ) -> io::Result<Vec<FileBlock>> {
         let mut blocks = Vec::new();
-        read_blocks(file, range, check, &mut |offset, bytes| self.cut(found, offset, bytes, &mut blocks, take))?;
+        forgo_read_ahead(file);
+        read_blocks(file, range.clone(), check, &mut |offset, bytes| {
+            let ahead = offset + PREFETCH_BYTES;
+            prefetch_pages(file, ahead..range.end.min(ahead + bytes.len() as u64));
+            self.cut(found, offset, bytes, &mut blocks, take)
+        })?;
         Ok(blocks)
     }
 
@@ -266,6 +274,7 @@ impl BlockwiseFiles {
     ) -> io::Result<Vec<FileBlock>> {
         let mut blocks = Vec::new();
         let mut buffer = vec![0; BLOCK_BYTES as usize];
+        forgo_read_ahead(file);
         for mut range in ranges {
             while !range.is_empty() {
                 check()?;
