@@ -392,9 +392,6 @@ fn plan_compose(
         if let Some(deployer) = &intent.deployer {
             plan.hazards.extend(untracked::review(deployer, project, &steps, &mut source));
         }
-        if let Some(promotion) = &intent.promotion {
-            promotion.record(order, &mut source);
-        }
         order.source = json!(source);
     }
 

@@ -23,6 +23,8 @@ mod machine_ports;
 mod one_off;
 pub(crate) mod ordered_certificates;
 pub(crate) mod pods;
+mod previews;
+mod promotion;
 pub(crate) mod releases;
 mod request_log;
 mod secret_values;

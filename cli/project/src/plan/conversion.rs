@@ -77,7 +77,10 @@ impl ComposeConverter {
         // Releases are read before objects: if one comes in between, the server refuses what is made of both.
         for project in &checkout.compose {
             let mut project = project.clone();
-            project.is_promoted = intent.promotion.is_some();
+            if let Some(promotion) = &intent.promotion {
+                project.is_promoted = true;
+                project.recording.foreign_build_inputs.clone_from(&promotion.foreign_inputs);
+            }
             converter.notices.extend(select_project(&mut project, &clues, facts)?);
 
             if project.has_name() {
@@ -135,6 +138,7 @@ impl ComposeConverter {
             based_on: Some(history.live().map_or(0, |live| live.spec.number)),
             images,
             built: self.intent.built_pins.keys().cloned().collect(),
+            images_from: self.intent.promotion.as_ref().map(|promotion| promotion.origin.clone()),
             ..ReleaseOrder::default()
         };
         Some((order, warnings))

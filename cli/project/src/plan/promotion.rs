@@ -15,7 +15,7 @@ use copepod_api::{
     json::{at, text},
     pulled_images,
     pushed_images::{self, PUSHED_FROM, PUSHED_IMAGES, complete_name},
-    releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleaseOrder, ReleasePhase},
+    releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
 };
 use copepod_compose::{BuildInput, ImagesByService};
 
@@ -23,7 +23,7 @@ use super::{DeployIntent, DeployStart, clues, conversion::ComposeConverter, sele
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
-    compose::{recording::ProjectRecording, released_images, stored::StoredProject},
+    compose::{released_images, stored::StoredProject},
     facts::ProjectFacts,
     identity::ProjectClues,
     images::pushes::pins,
@@ -40,7 +40,7 @@ pub struct ImagePromotion {
     /// Whether the target has the images yet. Until then, only the source can describe them.
     pub is_linked: bool,
     /// For `ProjectRecording::foreign_build_inputs`.
-    foreign_inputs: BTreeSet<String>,
+    pub(super) foreign_inputs: BTreeSet<String>,
     start: Option<DeployStart>,
 }
 
@@ -128,11 +128,6 @@ impl DeployIntent {
 }
 
 impl ImagePromotion {
-    pub(super) fn record(&self, order: &mut ReleaseOrder, source: &mut ProjectRecording) {
-        order.images_from = Some(self.origin.clone());
-        source.foreign_build_inputs.clone_from(&self.foreign_inputs);
-    }
-
     /// Returns the namespace and the reference that describe an image which the target does not have yet.
     pub(crate) fn unlinked(&self, image: &str) -> Option<(String, String)> {
         let name = complete_name(image).filter(|_| !self.is_linked && !image.contains('@'))?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     Undecided,
-    compose::{ComposeOrigin, ProjectInput},
+    compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
     facts::Answers,
 };
 
@@ -240,7 +240,7 @@ fn an_accepted_promotion_has_no_hazards_when_it_is_repeated() {
     cluster.build("shop", "b", &[pin("web", '1')], own.clone());
     assert_eq!(cluster.outcome("b", own.clone()), "other-build:shop/web/URL");
 
-    first.record(&mut ReleaseOrder::default(), &mut cluster.releases[1].1);
+    cluster.releases[1].1.foreign_build_inputs = first.foreign_inputs;
     assert_eq!(cluster.outcome("b", own.clone()), "");
     own.environment.insert("URL".into(), "x".into());
     assert_eq!(cluster.outcome("c", own), UNTESTED);
