@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{CollectMap, Quantity, Timestamp};
+use copepod_api::{CollectMap, Quantity, Timestamp, previews::POD_PRIORITY};
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{
     Host, NodeInfo,
@@ -44,7 +44,7 @@ const LOOK_CLOSELY: Duration = Duration::from_secs(1);
 /// How long to wait for an evicted pod to end.
 const GONE_MAX: Duration = Duration::from_secs(30);
 
-/// The grace period at a hard threshold, as with kubelets.
+/// The grace period at a hard threshold, as with kubelets, and that of a preview at any threshold.
 const AT_ONCE_SECONDS: i64 = 1;
 
 pub struct EvictionManager<'a> {
@@ -104,7 +104,7 @@ impl EvictionManager<'_> {
         self.events.of_node("Warning", "EvictionThresholdMet", message);
 
         let verdict = eviction_failure(&running.pod, starved, victim, used_by);
-        let grace_seconds = match starved.is_hard {
+        let grace_seconds = match starved.is_hard || victim.priority <= POD_PRIORITY {
             true => Some(AT_ONCE_SECONDS),
             false => {
                 let max = self.settings.eviction_max_pod_grace_period;

@@ -31,6 +31,7 @@ mod merging;
 pub mod objects;
 mod parts;
 mod patterns;
+pub mod preview_images;
 pub mod previews;
 pub mod references;
 mod request_logs;

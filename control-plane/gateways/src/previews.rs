@@ -110,7 +110,7 @@ fn guard_part(part: &mut HostPart, login: &Result<BasicAuth, String>) {
     if let Some(canary) = &mut part.canary {
         Arc::make_mut(canary).choices.retain(|(header, ..)| !header.eq_ignore_ascii_case(PASSWORD_HEADER));
     }
-    // This template is expanded before the login, so it could quote the header.
+    // This redirect would come before the login.
     if let Some(rule) = &mut part.client_certificate {
         rule.error_page = None;
     }
@@ -197,6 +197,6 @@ fn other_user<'a>(view: &'a View, namespace: &str, host: &str) -> Option<&'a str
     users.map(|user| user.key.namespace()).find(|other| *other != namespace)
 }
 
-fn route_resources() -> impl Iterator<Item = Resource> {
+pub(crate) fn route_resources() -> impl Iterator<Item = Resource> {
     ROUTES.iter().map(|(resource, _)| resource.clone()).chain([INGRESSES])
 }

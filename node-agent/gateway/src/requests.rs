@@ -200,7 +200,10 @@ impl Proxy {
             return Ok(Some(response));
         }
         // The redirect to HTTPS always comes first, so that no password is sent in plain text.
-        let awaits_login = has_imposed_login(source) && !routed.redirect().is_some_and(Redirect::is_to_https_only);
+        if routed.has_imposed_login() && !routed.caller.is_https && routed.routes.certificate.is_some() {
+            return redirects::to_https(request, routed).map(Some);
+        }
+        let awaits_login = routed.has_imposed_login() && !routed.redirect().is_some_and(Redirect::is_to_https_only);
         if !awaits_login && let Some(answer) = redirect_answer(request, routed) {
             return answer.map(Some);
         }
@@ -413,16 +416,12 @@ impl Proxy {
     }
 }
 
-fn has_imposed_login(action: &RouteAction) -> bool {
-    action.access.as_ref().is_some_and(|access| access.is_imposed)
-}
-
-/// Hides the password from the route's templates, and returns the redirect that has waited for the login.
+/// Hides the password from the pod, and returns the redirect that has waited for the login.
 fn after_imposed_login(
     request: &mut ClientRequest,
     routed: &RoutedRequest<'_>,
 ) -> Option<Result<Response<AnswerBody>, Refusal>> {
-    if !has_imposed_login(&routed.action.source) {
+    if !routed.has_imposed_login() {
         return None;
     }
 

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use copepod_api::previews::POD_PRIORITY;
 use copepod_host::{
     NodeInfo, cgroup_parent,
     eviction::{
@@ -195,8 +196,8 @@ impl MemoryWatch {
         now < self.warm_up_ends || now >= self.next_measurement
     }
 
-    /// Lowers the OOM scores of containers by their usual use, except for the victim. No score rises above that of
-    /// Kubernetes, so Guaranteed pods keep theirs. `pods` are the measurements of `running`.
+    /// Lowers the OOM scores of containers by their usual use, except for previews and the victim. No score rises
+    /// above that of Kubernetes, so Guaranteed pods keep theirs. `pods` are the measurements of `running`.
     fn set_oom_scores(
         &mut self,
         node: &NodeInfo,
@@ -214,7 +215,8 @@ impl MemoryWatch {
             let Some(measured) = pod.containers.iter().find(|it| it.name == *container) else { continue };
 
             let initial = initial_oom_score(node, &running.pod, &wanted);
-            let usual = if victim == Some(pod_uid.as_str()) { 0 } else { self.usual.of(pod_uid, container) };
+            let goes_first = pod.priority <= POD_PRIORITY || victim == Some(pod_uid.as_str());
+            let usual = if goes_first { 0 } else { self.usual.of(pod_uid, container) };
             let score = oom_score_adj(usual, total);
             let lowered = (score < initial).then_some((score, oom_score_adj(measured.used, total)));
 

@@ -7,7 +7,9 @@ use copepod_api::{
     Key, Object, Status, StatusResult, pulled_images,
     pushed_images::{self, ImageContentOperation, ImageContentRequest, PUSHED_IMAGES, PushedImage},
     resource::{NAMESPACES, NODES, PODS},
+    volume_copies::PrefetchedImage,
 };
+use copepod_gateways::preview_images::admit_image;
 use copepod_store::View;
 use futures::{SinkExt, StreamExt};
 use tokio::time::timeout;
@@ -131,6 +133,12 @@ impl ImageResponse {
         operation: ImageContentOperation,
         mut body: Bytes,
     ) -> StatusResult<ImageResponse> {
+        if let Some(mark) = view.preview(namespace)
+            && let Some(image) = image_from_registry(&operation, &body)
+        {
+            admit_image(view, mark, &image).map_err(|why| Status::new(403, "Forbidden", why))?;
+        }
+
         let namespace_uid = view.object(&Key::new(NAMESPACES, "", namespace)).map(|it| it.meta.uid.clone());
         let request = ImageContentRequest { namespace: namespace.to_owned(), namespace_uid, operation };
 
@@ -154,5 +162,17 @@ impl ImageResponse {
             Some(frame) => Ok(Some(frame.data)),
             None => Err(Status::unavailable(format!("the response from node {} was interrupted", self.node))),
         }
+    }
+}
+
+/// Returns the image for which an operation makes the node connect to a registry.
+fn image_from_registry(operation: &ImageContentOperation, body: &[u8]) -> Option<String> {
+    match operation {
+        ImageContentOperation::Resolve { image } | ImageContentOperation::Volumes { image, manifest: None, .. } => {
+            Some(image.clone())
+        }
+        ImageContentOperation::PullBase { hint } => Some(hint.image.clone()),
+        ImageContentOperation::Prefetch => serde_json::from_slice(body).ok().map(|it: PrefetchedImage| it.reference),
+        _ => None,
     }
 }

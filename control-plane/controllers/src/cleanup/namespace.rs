@@ -14,6 +14,7 @@ use copepod_api::{
     },
     kind::built_in_kinds,
     object::typed::resource_of,
+    persistent_volumes::PVC_PROTECTION_FINALIZER,
     request::DeletionPropagation,
     resource,
 };
@@ -64,6 +65,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut finalizers: BTreeMap<String, usize> = BTreeMap::new();
     // Pods go first: the Secrets that they use and the policies that restrict them stay as long as they run (KEP-5080).
     let has_pods = view.objects(&resource::PODS, Some(key.name())).next().is_some();
+    let is_preview = view.preview(key.name()).is_some();
     for resource in view.resources().filter(|resource| **resource != resource::NAMESPACES && is_served(view, resource))
     {
         let is_due = !has_pods || *resource == resource::PODS;
@@ -76,6 +78,9 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
                 let options =
                     DeleteOptions { propagation: Some(DeletionPropagation::Background), ..DeleteOptions::default() };
                 plan.push(requests::delete(&user, object, options));
+            }
+            if is_preview && is_due && object.meta.is_terminating() && plan.requests.len() < BURST {
+                plan.requests.extend(remove_finalizers(&user, object));
             }
         }
     }
@@ -98,6 +103,15 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
         plan.push(requests::update_status(&user, &namespace, &status));
     }
     plan
+}
+
+/// Releases an object of a preview. A pull request can set any finalizer, even a built-in one where no controller looks
+/// for it. Only the protection of a PVC stays, because the binder records the deletion when it removes that.
+fn remove_finalizers(user: &User, object: &Object) -> Option<Request> {
+    let is_claim = object.key.resource == resource::PERSISTENT_VOLUME_CLAIMS;
+    let all = object.meta.finalizers();
+    let kept: Vec<&String> = all.iter().filter(|name| is_claim && *name == PVC_PROTECTION_FINALIZER).collect();
+    (kept.len() < all.len()).then(|| requests::patch(user, object, json!({"metadata": {"finalizers": kept}})))
 }
 
 /// Removes what `copepod alerts allow` has granted to a namespace, so that a later one with its name does not inherit it.
@@ -248,6 +262,30 @@ mod tests {
         let subjects = |key: String| world.value(&world.key(&key))["subjects"].clone();
         assert_eq!(subjects(format!("clusterrolebindings.{RBAC} own")), Value::Null);
         assert_eq!(subjects(format!("rolebindings.{RBAC} shared/mixed")), json!(others));
+    }
+
+    #[test]
+    fn no_finalizer_holds_a_preview() {
+        let mut world = ControllerFixture::read("configmap held leaving finalizer=batch.kubernetes.io/job-tracking");
+        let finalizers = ["example.com/keep", super::PVC_PROTECTION_FINALIZER];
+        world.create("", "persistentvolumeclaims", "PersistentVolumeClaim", "default", "data", json!({"spec": {}}));
+        let now = copepod_api::time::rfc3339(world.now);
+        world.edit("persistentvolumeclaims default/data", |claim| {
+            claim["metadata"]["finalizers"] = json!(finalizers);
+            claim["metadata"]["deletionTimestamp"] = json!(now);
+        });
+        world.edit("namespaces default", |it| {
+            it["metadata"]["labels"] = json!({copepod_api::previews::PARENT_LABEL: "staging"})
+        });
+        world.close("default");
+
+        let plan = world.print(&world.plan(&super::CONTROLLER, "namespaces default"));
+        for expected in [
+            "patch configmap held {metadata:{finalizers:[]}}",
+            "patch persistentvolumeclaim data {metadata:{finalizers:[kubernetes.io/pvc-protection]}}",
+        ] {
+            assert!(plan.contains(expected), "{plan}");
+        }
     }
 
     #[test]

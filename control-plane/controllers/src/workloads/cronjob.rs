@@ -99,7 +99,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     }
     let mut running: Vec<&TypedObject<Job>> =
         active.iter().copied().filter(|job| !job.meta().is_terminating()).collect();
-    if spec.suspend != Some(true) && !view.is_rehearsal() {
+    if spec.suspend != Some(true) && !view.is_rehearsal() && view.preview(key.namespace()).is_none() {
         start_due_job(
             &mut plan,
             &CronJobContext { view, user: &user, cron: &cron, spec, now },
@@ -305,6 +305,16 @@ mod tests {
             world.wait(210);
             assert_eq!(look(&mut world).contains("create job"), starts_job, "{annotations}");
         }
+    }
+
+    #[test]
+    fn a_preview_starts_no_job_even_if_it_was_resumed() {
+        let mut world = world(Value::Null);
+        world.edit("namespaces default", |it| {
+            it["metadata"]["labels"] = json!({copepod_api::previews::PARENT_LABEL: "staging"})
+        });
+        world.wait(210);
+        assert!(!look(&mut world).contains("create job"));
     }
 
     #[test]

@@ -2,12 +2,15 @@
 
 use copepod_api::{
     previews::{HOST_ANNOTATION, PARENT_LABEL, PreviewMark},
-    resource::SECRETS,
+    resource::{CONFIG_MAPS, DEPLOYMENTS, SECRETS},
 };
 use copepod_routes::{AuthFile, RouteAction};
 
 use super::*;
-use crate::previews::{admit_hosts, admit_route};
+use crate::{
+    preview_images::{admit_image, images_of},
+    previews::{admit_hosts, admit_route},
+};
 
 const HOST: &str = "pr-1.p.test";
 
@@ -163,4 +166,46 @@ fn a_new_preview_takes_no_host_that_is_in_use() {
     let is_free = |host| admit_hosts(&cluster.view, "new", PreviewMark { parent: "x", host, expires_at: None }).is_ok();
     assert_eq!([HOST, "a-pr-1.p.test", "www.p.test"].map(is_free), [false; 3]);
     assert_eq!(["pr-2.p.test", "b-pr-1.p.test", "1.p.test"].map(is_free), [true; 3]);
+}
+
+#[test]
+fn a_preview_pulls_only_from_public_registries_and_those_of_its_parent() {
+    let mut cluster = with_preview();
+    cluster.put(CONFIG_MAPS, "kube-system", "copepod-network", json!({"data": {"clusterDomain": "inner.test"}}));
+    cluster.put(INGRESSES, "default", "shop", ingress("shop.test", "/", "web"));
+    cluster.put(INGRESSES, "default", "tenants", ingress("*.tenants.test", "/", "web"));
+
+    let running = |image: &str| json!({"spec": {"template": {"spec": {"containers": [{"image": image}]}}}});
+    cluster.put(DEPLOYMENTS, "staging", "web", running("10.0.0.1:5000/web"));
+    cluster.put(DEPLOYMENTS, "default", "web", running("10.0.0.2:5000/web"));
+
+    // It is `{"auths":{"https://own.test:5000/v1/":{}}}`.
+    let data = json!({".dockerconfigjson": "eyJhdXRocyI6eyJodHRwczovL293bi50ZXN0OjUwMDAvdjEvIjp7fX19"});
+    let login = json!({"type": "kubernetes.io/dockerconfigjson", "data": data});
+    cluster.put(SECRETS, "staging", "login", login);
+
+    let is_admitted = |image| admit_image(&cluster.view, cluster.view.preview("pr").unwrap(), image).is_ok();
+    for image in ["db", "team/db:1", "db@sha256:00", "public.test/a", "10.0.0.1:5000/other", "own.test:5000/a"] {
+        assert!(is_admitted(image), "{image}");
+    }
+    for image in [
+        "mail.test:25/a",
+        "mail.test:25/a@sha256:00",
+        "own.test:25/a",
+        "10.0.0.2:5000/web",
+        "127.0.0.1/a",
+        "127.0x1/a",
+        "[::1]/a",
+        "localhost/a",
+        "a.localhost/a",
+        "web.default.svc/a",
+        "web.default.svc.inner.test/a",
+        "Shop.test/a",
+        "a.tenants.test/a",
+    ] {
+        assert!(!is_admitted(image), "{image}");
+    }
+
+    let spec = json!({"ephemeralContainers": [{"image": "a"}], "volumes": [{"image": {"reference": "b"}}, {}]});
+    assert_eq!(Vec::from_iter(images_of(&json!({"spec": spec}))), ["a", "b"]);
 }

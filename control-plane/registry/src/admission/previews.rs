@@ -15,7 +15,12 @@ use copepod_api::{
         PODS, SERVICES,
     },
 };
-use copepod_gateways::{objects::route_kind, previews::admit_route};
+use copepod_gateways::{
+    objects::route_kind,
+    preview_images::{admit_image, images_of},
+    previews::admit_route,
+};
+use copepod_store::View;
 use serde_json::{Value, json};
 
 use super::{AdmissionPlugin, NONE, ObjectWrite, pod_security, served_routes};
@@ -133,12 +138,12 @@ fn check_in_preview(
             return Err(format!("the server sets the label {PARENT_LABEL} of a preview's pods; leave it out"));
         }
         if is_changed("spec") {
-            check_pod(object)?;
+            check_pod(&txn.view, mark, object)?;
         }
     } else if let Some(template) = pod_security::template_of(&write.entry.kind)
         .filter(|field| is_changed(field) || is_changed("spec.volumeClaimTemplates"))
     {
-        check_pod(at(object, template))?;
+        check_pod(&txn.view, mark, at(object, template))?;
         list_at(object, "spec.volumeClaimTemplates").iter().try_for_each(check_claim_template)?;
     } else if write.is_of(&SERVICES) && is_changed("spec") {
         check_service(object)?;
@@ -160,7 +165,7 @@ fn check_kind(write: &ObjectWrite<'_>) -> Result<(), String> {
 }
 
 /// Checks a pod or a template. It does not rely on the Pod Security label, which only warns about templates.
-fn check_pod(pod: &Value) -> Result<(), String> {
+fn check_pod(view: &View, mark: PreviewMark<'_>, pod: &Value) -> Result<(), String> {
     if let Some(violations) = pod_security::violations("baseline", pod) {
         return Err(format!("the pods of a preview must meet the Pod Security level baseline: {violations}"));
     }
@@ -173,7 +178,7 @@ fn check_pod(pod: &Value) -> Result<(), String> {
         }
         check_claim_template(at(volume, "ephemeral.volumeClaimTemplate"))?;
     }
-    Ok(())
+    images_of(pod).try_for_each(|image| admit_image(view, mark, image))
 }
 
 /// `preview_volumes` checks PVCs, but trusts the controllers that create them from templates.

@@ -28,6 +28,9 @@ const FOREGROUND: &str = "foregroundDeletion";
 /// Keeps the object until its dependents no longer name it as their owner.
 const ORPHAN: &str = "orphan";
 
+/// The longest grace period in a preview, whose pods must not delay its expiry, a drain or a preemption.
+const PREVIEW_GRACE_SECONDS_MAX: i64 = 60;
+
 pub fn delete(
     txn: &mut WriteTxn<'_>,
     entry: &KindEntry,
@@ -94,6 +97,8 @@ pub(crate) fn delete_object(
     let waits =
         set_propagation_finalizers(&mut object, options.propagation.or(orphans.then_some(DeletionPropagation::Orphan)));
     let grace = entry.strategy.grace.map_or(0, |grace| grace(live.value(), options.grace_period_seconds));
+    let is_in_preview = txn.view.preview(live.key.namespace()).is_some();
+    let grace = if is_in_preview { grace.min(PREVIEW_GRACE_SECONDS_MAX) } else { grace };
 
     let held = waits || (entry.strategy.is_held)(&object);
     if !held && grace == 0 {

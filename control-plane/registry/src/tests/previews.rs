@@ -1,7 +1,7 @@
 //! What admission refuses and changes in a preview. The tests of the crate `gateways` have the rules for routes.
 
 use copepod_api::{
-    ClusterLevel, Patch, Request, RequestAction, Status, User,
+    ClusterLevel, DeleteOptions, Patch, Request, RequestAction, Status, User,
     compose::networks::ENFORCED_LEVEL_LABEL,
     previews::{DOMAIN_ANNOTATION, EXPIRY_ANNOTATION, HOST_ANNOTATION, PARENT_LABEL, POD_PRIORITY, PREVIEW_WRITER},
 };
@@ -100,6 +100,8 @@ fn a_preview_has_no_way_around_its_boundary() {
         ("pods", in_container("livenessProbe", json!({"tcpSocket": {"host": "mail.test", "port": 25}})), "probe"),
         ("pods", with(pod("a"), "/metadata/labels", PARENT_LABEL, json!("prod")), "the server sets"),
         ("deployments", in_template("volumes", json!([ephemeral])), "existing volume"),
+        ("pods", in_container("image", json!("mail.test:25/a")), "cannot pull"),
+        ("deployments", in_template("initContainers", json!([{"name": "i", "image": "127.0.0.1/a"}])), "cannot pull"),
     ] {
         let refusal = refusal(create_as_editor(&mut cluster, target, object));
         assert!(refusal.contains(expected), "{expected}: {refusal}");
@@ -122,6 +124,21 @@ fn the_pods_of_a_preview_keep_its_label_and_yield_to_others() {
     let mut posing = pod("b");
     posing["metadata"]["labels"][PARENT_LABEL] = json!("staging");
     assert!(refusal(Fixture::new().create("pods", posing)).contains("only the pods of a preview"));
+}
+
+#[test]
+fn a_pod_of_a_preview_has_a_minute_to_exit() {
+    let mut slow = pod("a");
+    slow["spec"]["nodeName"] = json!("n1");
+    slow["spec"]["terminationGracePeriodSeconds"] = json!(9000);
+
+    for (mut cluster, asked, expected) in
+        [(preview(), None, 60), (preview(), Some(600), 60), (preview(), Some(5), 5), (Fixture::new(), None, 9000)]
+    {
+        cluster.create("pods", slow.clone()).unwrap();
+        let options = DeleteOptions { grace_period_seconds: asked, ..DeleteOptions::default() };
+        assert_eq!(cluster.delete("pods/a", options).unwrap()["metadata"]["deletionGracePeriodSeconds"], expected);
+    }
 }
 
 #[test]

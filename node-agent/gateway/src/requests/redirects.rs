@@ -26,6 +26,12 @@ pub fn redirected(
     to(&format!("{scheme}://{host}{port}{path}{query}"), redirect.status)
 }
 
+/// Redirects to the same URL with HTTPS, whatever the route would make of the path.
+pub fn to_https(request: &ClientRequest, routed: &RoutedRequest<'_>) -> Result<Response<AnswerBody>, Refusal> {
+    let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+    to(&format!("https://{}{target}", routed.host_without_port()), 308)
+}
+
 pub fn to(location: &str, status: u16) -> Result<Response<AnswerBody>, Refusal> {
     let location =
         HeaderValue::from_str(location).map_err(|error| refuse(StatusCode::BAD_REQUEST, error.to_string()))?;

@@ -56,6 +56,11 @@ impl<'a> RoutedRequest<'a> {
         without_port.map_or(asked, |(host, _)| host)
     }
 
+    /// Returns whether the route demands a password that its author must not learn.
+    pub fn has_imposed_login(&self) -> bool {
+        self.action.source.access.as_ref().is_some_and(|access| access.is_imposed)
+    }
+
     /// Unless it is one to HTTPS, and the client has come that way.
     pub fn redirect(&self) -> Option<&'a Redirect> {
         self.action

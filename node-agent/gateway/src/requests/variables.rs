@@ -45,8 +45,9 @@ impl RoutedRequest<'_> {
                 NginxTextPart::Query => uri.query().unwrap_or_default().to_owned(),
                 NginxTextPart::QueryMark => uri.query().filter(|it| !it.is_empty()).map_or("", |_| "?").to_owned(),
                 NginxTextPart::Header(name) => {
-                    let value =
-                        HeaderName::try_from(name.replace('_', "-")).ok().and_then(|it| request.headers().get(it));
+                    let name = HeaderName::try_from(name.replace('_', "-")).ok();
+                    let name = name.filter(|name| *name != header::AUTHORIZATION || !self.has_imposed_login());
+                    let value = name.and_then(|name| request.headers().get(name));
                     value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
                 }
                 NginxTextPart::Cookie(name) => {

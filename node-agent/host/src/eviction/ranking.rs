@@ -85,6 +85,11 @@ impl EvictionCandidate {
             return self.used.saturating_sub(self.recurring);
         }
 
+        // A preview yields all its memory, because its replacement has no claim to it.
+        if self.priority <= POD_PRIORITY {
+            return self.used;
+        }
+
         // The memory of every application varies by a few percent.
         let growth = self.used.saturating_sub(self.allowance);
         if self.is_allowance_usual && growth < self.allowance / 20 { 0 } else { growth }
@@ -132,7 +137,9 @@ mod tests {
     #[test]
     fn a_preview_goes_first_even_within_its_requests() {
         let pods = [("greedy", 0, 800, 300), ("preview", POD_PRIORITY, 100, 200)];
-        assert_eq!(order(EvictionSignal::NodefsAvailable, MIB, [100, 99], &pods), "preview greedy");
+        for signal in [EvictionSignal::NodefsAvailable, EvictionSignal::MemoryAvailable] {
+            assert_eq!(order(signal, MIB, [100, 99], &pods), "preview greedy", "{}", signal.name());
+        }
     }
 
     #[test]

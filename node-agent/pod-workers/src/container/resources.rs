@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{CollectMap, quantity::Quantity};
+use copepod_api::{CollectMap, previews::POD_PRIORITY, quantity::Quantity};
 use copepod_host::{NodeInfo, machine};
 use copepod_interfaces::Resources;
 use copepod_pods::{QosClass, qos::amount, spec};
@@ -84,6 +84,10 @@ fn quota(cpu: Quantity) -> i64 {
 /// The OOM score adjustment, calculated as in Kubernetes: the kernel kills processes with a high score first.
 fn oom_score(pod: &Pod, wanted: &Container, machine_bytes: i64) -> i32 {
     const PROTECTED: i32 = -997;
+    // A preview goes first, whatever it requests and whichever class it names.
+    if pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority <= POD_PRIORITY) {
+        return 1000;
+    }
     if pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some("system-node-critical") {
         return PROTECTED;
     }
@@ -132,6 +136,20 @@ mod tests {
         };
         assert_eq!(scores("system-cluster-critical"), [999, 750, 750, 500]);
         assert_eq!(scores("system-node-critical"), [-997; 4]);
+    }
+
+    #[test]
+    fn the_kernel_kills_a_preview_first() {
+        let amounts = json!({"cpu": "1", "memory": "1Gi"});
+        let container = json!({"name": "a", "resources": {"requests": amounts, "limits": amounts}});
+        for class in ["", "system-node-critical"] {
+            let score = |priority: i32| {
+                let spec = json!({"priorityClassName": class, "priority": priority, "containers": [container]});
+                let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+                oom_score(&pod, &spec::containers(&pod)[0], 4 << 30)
+            };
+            assert_eq!([score(0), score(POD_PRIORITY)], [-997, 1000], "{class}");
+        }
     }
 
     #[test]

@@ -112,6 +112,10 @@ fn prometheus(query: &str, measured: &MetricsContext<'_>) -> Result<MetricQuery,
     let (host, (port, prefix)) = parts.ok_or(format!("the annotation {PROMETHEUS} must be SERVICE.NAMESPACE:PORT"))?;
     let (own, mut labels) = (measured.scaler.key.namespace(), host.split('.'));
     let (name, namespace) = (labels.next().unwrap_or_default(), labels.next().unwrap_or(own));
+    if namespace != own && measured.view.preview(own).is_some() {
+        return Err(format!("a preview cannot query the namespace {namespace}; use a Service of its own"));
+    }
+
     let service = Key::new(SERVICES, namespace, name);
     let is_shared =
         measured.view.object(&service).is_some_and(|service| service.meta.labels.get(SHARED) == Some("true"));

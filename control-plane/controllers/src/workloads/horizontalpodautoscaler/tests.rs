@@ -398,6 +398,11 @@ fn the_prometheus_of_another_namespace_is_asked_only_if_it_agrees() {
         service["metadata"]["labels"] = json!({"copepod.io/shared-metrics": "true"});
     });
     assert_eq!(scaled.size_at(&[40]), 4);
+
+    scaled.world.edit("namespaces default", |it| {
+        it["metadata"]["labels"] = json!({copepod_api::previews::PARENT_LABEL: "staging"})
+    });
+    assert!(scaled.tell(None).contains("a preview cannot query the namespace other"));
 }
 
 #[test]

@@ -354,6 +354,21 @@ async fn a_preview_answers_only_with_its_password_and_never_learns_it() {
         }
     }
 
-    site.apply("main", with_tls(ingress("a.test / web", &[]))).await;
-    assert!(site.get("a.test/").await.starts_with("308 https://a.test"));
+    let moved = "HTTP/1.1 302 Found\r\nlocation: /in\r\ncontent-length: 0\r\n\r\n";
+    site.service("moving", &[crate::tests::pods::pod_by(|_| moved.to_owned()).await]);
+    let quoting = ["proxy-redirect-from=/in", "proxy-redirect-to=/seen/$http_authorization"];
+    site.apply("main", ingress("a.test / moving", &quoting)).await;
+    assert_eq!(outcome(&site.ask("a.test/", &[&password("preview:right")]).await), "302 /seen/");
+
+    for annotations in [
+        &[][..],
+        &["ssl-redirect=false"],
+        &["app-root=/app"],
+        &["permanent-redirect=https://b.test/"],
+        &["temporal-redirect=https://b.test/"],
+    ] {
+        site.apply("main", with_tls(ingress("a.test / web", annotations))).await;
+        assert_eq!(site.get("a.test/?a").await, "308 https://a.test/?a", "{annotations:?}");
+        assert_eq!(outcome(&site.ask_tls("a.test/", &[], None).await), "401", "{annotations:?}");
+    }
 }

@@ -1,0 +1,90 @@
+//! The registries from which a preview may pull.
+//!
+//! A node connects to the host in an image's name, outside the preview's boundary. So the host must be one that the
+//! parent uses, or a DNS name without a port that does not lead to this cluster. Nodes reach such a name only with HTTPS.
+
+use copepod_api::{
+    ClusterNetwork,
+    compose::pod_template,
+    json::{find_text, list_at, map_at},
+    k8s_openapi::api::core::v1::{ConfigMap, Secret},
+    previews::PreviewMark,
+    pushed_images::complete_name,
+    registry_logins::{LOGIN_KEY, is_registry_login},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, SECRETS, STATEFUL_SETS},
+};
+use copepod_store::View;
+use serde_json::Value;
+
+use crate::{index, previews::route_resources};
+
+/// Checks that a node may connect to the registry of an image for a preview. The error says what to change.
+pub fn admit_image(view: &View, mark: PreviewMark<'_>, image: &str) -> Result<(), String> {
+    let registry = registry_of(image);
+    if is_public(view, &registry) || runs_from(view, mark.parent, &registry) || has_login(view, mark.parent, &registry)
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "a preview cannot pull {image}, because {registry} is not a public registry and the namespace {0} does not use \
+         it; choose another image, or allow it with `copepod image login {registry} -n {0}`",
+        mark.parent
+    ))
+}
+
+/// Returns the images of all containers and image volumes of a pod or a template.
+pub fn images_of(pod: &Value) -> impl Iterator<Item = &str> {
+    let lists = ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"];
+    let containers = lists.into_iter().flat_map(|list| list_at(pod, list)).filter_map(|it| find_text(it, "image"));
+    containers.chain(list_at(pod, "spec.volumes").iter().filter_map(|volume| find_text(volume, "image.reference")))
+}
+
+fn registry_of(image: &str) -> String {
+    let name = complete_name(image.split('@').next().unwrap_or_default()).unwrap_or_default();
+    host_of(&name)
+}
+
+/// Returns the host and the port of a complete image name, or of the URL in a login.
+fn host_of(address: &str) -> String {
+    let address = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://")).unwrap_or(address);
+    address.split('/').next().unwrap_or_default().to_ascii_lowercase()
+}
+
+fn is_public(view: &View, registry: &str) -> bool {
+    let Some((_, top_level)) = registry.rsplit_once('.') else { return false };
+
+    // Resolvers read many spellings as an IPv4 address, but the last part of each begins with a digit.
+    let is_name = !registry.contains(':') && top_level.starts_with(|letter: char| letter.is_ascii_alphabetic());
+    let is_local = registry.split('.').any(|label| label == "localhost")
+        || top_level == "svc"
+        || registry.ends_with(&format!(".{}", cluster_domain(view)));
+
+    // The index writes a wildcard as `*` or `+`.
+    let serves = |host: String| host.strip_prefix(['*', '+']).map_or(host == registry, |end| registry.ends_with(end));
+    is_name && !is_local && !route_resources().flat_map(|resource| index::hosts_from(view, &resource, "")).any(serves)
+}
+
+fn cluster_domain(view: &View) -> String {
+    let settings = view.get::<ConfigMap>(ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP);
+    let stored = settings.and_then(|settings| settings.data.as_ref()?.get(ClusterNetwork::DOMAIN).cloned());
+    stored.unwrap_or_else(|| ClusterNetwork::default().domain)
+}
+
+/// Workloads count as well as pods, because the parent may be stopped.
+fn runs_from(view: &View, parent: &str, registry: &str) -> bool {
+    [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, CRON_JOBS, JOBS, PODS].iter().any(|resource| {
+        view.objects(resource, Some(parent)).any(|object| {
+            let pod = if *resource == PODS { object.value() } else { pod_template(object.value()) };
+            images_of(pod).any(|image| registry_of(image) == registry)
+        })
+    })
+}
+
+fn has_login(view: &View, parent: &str, registry: &str) -> bool {
+    let logins = view.objects(&SECRETS, Some(parent)).filter(|secret| is_registry_login(secret));
+    let mut files = logins.filter_map(|login| {
+        let secret = view.get::<Secret>(parent, login.key.name())?;
+        serde_json::from_slice::<Value>(&secret.data.as_ref()?.get(LOGIN_KEY)?.0).ok()
+    });
+    files.any(|file| map_at(&file, "auths").any(|(address, _)| host_of(address) == registry))
+}
