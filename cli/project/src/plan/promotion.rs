@@ -15,7 +15,10 @@ use copepod_api::{
     json::{at, text},
     pulled_images,
     pushed_images::{self, PUSHED_FROM, PUSHED_IMAGES, complete_name},
-    releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleasePhase},
+    releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject},
+    resource::JOBS,
+    stops,
+    transactions::ObjectPlace,
 };
 use copepod_compose::{BuildInput, ImagesByService};
 
@@ -24,10 +27,19 @@ use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
     compose::{released_images, stored::StoredProject},
-    facts::ProjectFacts,
+    facts::{ObjectAddress, ProjectFacts},
     identity::ProjectClues,
     images::pushes::pins,
 };
+
+// The fixes for `other-build`. A build that gives the same digest makes no release, so it cannot clear the hazard.
+const ALIGN_BUILDS: &str = "use the same value in both namespaces and build again (if the digest stays the same, the value \
+                            has no effect, and you can accept this), or read it at run time; `apply --build` builds a \
+                            separate image";
+const RECORD_BUILD: &str = "to compare the values, deploy the source with `apply --build`, and promote with the role edit \
+                            there; if the digest stays the same, nothing is recorded, so compare them yourself";
+const DECLARE_BUILD: &str =
+    "add a `build` with the values that the target needs to its files, so that they are compared";
 
 /// The images that a command takes from another namespace.
 #[derive(Clone, Default)]
@@ -93,7 +105,8 @@ pub fn decide(
             .iter()
             .all(|(name, manifest)| running.get(name) == Some(manifest))
     };
-    let is_repeated = chosen.iter().all(runs) && target.live().is_some_and(|live| live.spec.commit == head);
+    let was_promoted = target.live().is_some_and(|live| live.spec.commit == head && !live.spec.images_from.is_empty());
+    let is_repeated = was_promoted && chosen.iter().all(runs);
     promotion.hazards.extend(untested.filter(|_| !is_repeated).map(|untested| untested.hazard(&target)));
 
     for image in &chosen {
@@ -165,6 +178,16 @@ struct ChosenImage {
     inputs: Option<BTreeMap<BuildInput, String>>,
 }
 
+/// What the source knows about the build of an image. Its service has the name that it has in the target.
+#[derive(Default)]
+struct SourceBuild {
+    inputs: Option<BTreeMap<BuildInput, String>>,
+    /// Whether the inputs are from the release that built the image. The arguments of another one may have changed since.
+    is_exact: bool,
+    /// The foreign inputs that the source has accepted when it took the image from elsewhere.
+    inherited: Vec<String>,
+}
+
 /// Why the code that would run is not known to be what was tested.
 struct UntestedCode {
     /// The commit of the images.
@@ -199,17 +222,24 @@ impl<'a> SourceProject<'a> {
         Ok(SourceProject { namespace, history, live, facts })
     }
 
-    /// Refuses a live release that has not succeeded, and a commit whose later release has not. The unfinished release
-    /// of another commit is no obstacle, because the live one is still what was tested.
+    /// Refuses a live release that has not succeeded, and a commit whose last apply has not. The unfinished release of
+    /// another commit is no obstacle, because the live one is still what was tested.
     fn check_succeeded(&self, head: &str) -> Result<(), ProjectError> {
-        let later = self.history.migrating().or(self.history.problem()).filter(|it| it.spec.commit == head);
-        let mut releases = later.into_iter().chain([&self.live]);
+        // An `env set` or a manual rollback can make a commit work, but its failure says nothing about the commit.
+        let is_verdict = |release: &&Release| match release.spec.cause {
+            ReleaseCause::Apply => true,
+            ReleaseCause::AutomaticRollback => false,
+            _ => release.status.phase == ReleasePhase::Succeeded,
+        };
+        let verdict = self.history.all().iter().filter(|it| it.spec.commit == head).find(is_verdict);
+
+        let mut releases = verdict.into_iter().chain([&self.live]);
         let Some(release) = releases.find(|it| it.status.phase != ReleasePhase::Succeeded) else { return Ok(()) };
 
         let (state, fix) = if release.is_under_way() {
             ("is still in progress", "promote again when it has succeeded")
         } else {
-            ("has not succeeded", "apply a fix or roll back there, and promote again")
+            ("has not succeeded", "apply a fix there, or roll back and promote the previous commit")
         };
         let error = ProjectError::new(format!("{} in namespace {} {state}", release.title(), self.namespace));
         Err(error.hint(format!("nothing was changed; {fix}")))
@@ -293,87 +323,137 @@ impl<'a> SourceProject<'a> {
             return Ok(Some(UntestedCode { commit: commit.to_owned(), effect, fix }));
         }
 
-        let is_promoted = |image: &String| chosen.iter().any(|chosen| chosen.promoted.source_pin == *image);
-        let workloads = self.live.spec.objects.iter().filter(|object| object.images.iter().any(is_promoted));
-        let edited = workloads.map(|object| object.label()).find(|label| self.live.status.changed.contains(label));
-        Ok(edited.map(|label| UntestedCode {
-            commit: head.to_owned(),
-            effect: format!("deploy the images of {}, although its {label} was changed since", self.title()),
-            fix: format!("apply to {namespace} again, test it, and promote again"),
-        }))
+        for image in chosen {
+            if let Some((state, fix)) = self.workload_problem(&image.promoted.source_pin)? {
+                let effect = format!("deploy the image {} of {}, although {state}", image.promoted.image, self.title());
+                let fix = format!("{fix}, test it, and promote again");
+                return Ok(Some(UntestedCode { commit: head.to_owned(), effect, fix }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns why the source may not be running an image as it was released, and the fix.
+    fn workload_problem(&self, pin: &str) -> Decided<Option<(String, String)>> {
+        let namespace = self.namespace;
+        let workloads = self.live.spec.objects.iter().filter(|object| object.images.iter().any(|image| image == pin));
+
+        let mut labels = workloads.clone().map(ReleasedObject::label);
+        if let Some(label) = labels.find(|label| self.live.status.changed.contains(label)) {
+            return Ok(Some((format!("its {label} was changed since"), format!("apply to {namespace} again"))));
+        }
+
+        // The release of a stopped project succeeds without a pod. Jobs are left out, because they cannot be stopped.
+        let addresses = workloads.filter(|object| object.resource() != JOBS).map(|object| ObjectAddress {
+            place: ObjectPlace::of(&object.key(namespace)),
+            version: object.version.clone(),
+        });
+        let responses = self.facts.objects.get_all(addresses)?;
+        for response in &responses {
+            match response {
+                Err(status) if [403, 404].contains(&status.code()) => return Ok(None),
+                response if !stops::is_stopped(response.as_ref()?) => return Ok(None),
+                _ => (),
+            }
+        }
+
+        let state = "its services are stopped there, so it may never have run".to_owned();
+        Ok((!responses.is_empty()).then(|| (state, format!("run `copepod -n {namespace} start`"))))
     }
 
     /// Returns the commits that are known to give an image, the most telling one first. There is at least one.
     fn commits_of<'b>(&'b self, image: &ChosenImage, all_builders: &[&'b Release]) -> Decided<Vec<&'b str>> {
         let PromotedImage { manifest, source_pin, .. } = &image.promoted;
         let mut commits = Vec::from_iter(self.builders(image).map(|release| release.spec.code_commit()));
+        let is_built = !commits.is_empty();
 
-        // An image that `image push` has sent counts as tested together with the builds that ran beside it.
-        if commits.is_empty() {
-            commits.push(self.live.spec.code_commit());
-            let beside = all_builders.iter().filter(|release| release.spec.images().any(|it| it == source_pin));
-            commits.extend(beside.filter(|_| image.inputs.is_none()).map(|release| release.spec.code_commit()));
+        // A build that changes no object makes no release, so only its pin records the commit. `image push` marks the tag.
+        let keys = [pushed_images::key_of, pushed_images::tag_key_of].map(|key_of| key_of(self.namespace, source_pin));
+        let objects = self.facts.list(&PUSHED_IMAGES, self.namespace, None)?.unwrap_or_default();
+        for object in objects.iter().filter(|it| keys.iter().flatten().any(|key| at(it, "metadata.name") == key.name()))
+        {
+            let mark = text(&at(object, "metadata.annotations")[PUSHED_FROM]);
+            commits.extend(mark.strip_prefix(manifest.as_str()).and_then(|rest| rest.strip_prefix(':')));
         }
 
-        // A build that changes no object makes no release, so only its pin records the commit.
-        let key = pushed_images::key_of(self.namespace, source_pin);
-        let objects = self.facts.list(&PUSHED_IMAGES, self.namespace, None)?.unwrap_or_default();
-        let pin = objects.iter().find(|it| key.as_ref().is_some_and(|key| at(it, "metadata.name") == key.name()));
-        let mark = pin.map_or("", |pin| text(&at(pin, "metadata.annotations")[PUSHED_FROM]));
-        commits.extend(mark.strip_prefix(manifest.as_str()).and_then(|rest| rest.strip_prefix(':')));
+        // The commit of a later release may be that of another image.
+        let has_image = |release: &&Release| release.spec.images().any(|it| it == source_pin);
+        if commits.is_empty() {
+            commits.push(self.history.all().iter().rfind(has_image).unwrap_or(&self.live).spec.code_commit());
+        }
+
+        // An image that `image push` has sent counts as tested together with the builds that ran beside it.
+        if !is_built && image.inputs.is_none() {
+            commits.extend(all_builders.iter().copied().filter(has_image).map(|release| release.spec.code_commit()));
+        }
         Ok(commits)
     }
 
     /// Returns a hazard for each value that the image has, and that the target would not build it with. The first item
     /// is the entry for `ProjectRecording::foreign_build_inputs`.
     fn foreign_inputs(&self, image: &ChosenImage, target: &str) -> Decided<Vec<(String, Hazard)>> {
-        let Some(wanted) = &image.inputs else { return Ok(Vec::new()) };
-        let record = self.builders(image).next().map(|release| self.record_of(release)).transpose()?.flatten();
-        let built = record.as_ref().and_then(|record| released_images(record).remove(&image.service)?.build);
-        let inherited =
-            record.and_then(|record| record.recording).map(|it| it.foreign_build_inputs).unwrap_or_default();
+        let SourceBuild { inputs: built, is_exact, inherited } = self.build_of(image)?;
+        let wanted = &image.inputs;
 
-        let inputs: BTreeSet<&BuildInput> = wanted.keys().chain(built.iter().flat_map(BTreeMap::keys)).collect();
+        let inputs: BTreeSet<&BuildInput> = wanted.iter().chain(&built).flat_map(BTreeMap::keys).collect();
         let mut found = BTreeMap::new();
         for input in inputs {
-            let entry = format!("{}/{}", input.service, input.name);
             let what =
                 if input.is_argument { format!("the build argument {}", input.name) } else { input.name.clone() };
-            let why = match &built {
-                Some(built) if built.get(input) != wanted.get(input) => {
-                    format!("another value of {what} than {target} has")
+            let unknown = (format!("a value of {what} that is not recorded, or that you may not read"), RECORD_BUILD);
+
+            // If only one side has a build, only the inputs that select a variant of the image matter.
+            let selects_variant = input.is_argument || input.name == "build.target";
+            let reason = match (&built, wanted) {
+                (_, None) if selects_variant => {
+                    (format!("a value of {what} that the files of {target} do not specify"), DECLARE_BUILD)
                 }
-                None if input.is_argument => {
-                    format!("a value of {what} that is not recorded, or that you may not read")
+                (None, _) if selects_variant => unknown,
+                _ if input.is_argument && !is_exact => unknown,
+                (Some(built), Some(wanted)) if built.get(input) != wanted.get(input) => {
+                    (format!("another value of {what} than {target} has"), ALIGN_BUILDS)
                 }
                 _ => continue,
             };
-            found.insert(entry, why);
+            found.insert(format!("{}/{}", input.service, input.name), reason);
         }
 
-        // The source has itself taken the image from elsewhere.
         for entry in inherited {
-            let is_own =
-                |input: &BuildInput| entry.split_once('/').is_some_and(|(service, _)| service == input.service);
-            if wanted.keys().any(is_own) {
-                let why = format!("another namespace's value of {entry}");
-                found.insert(entry, why);
-            }
+            let why = format!("another namespace's value of {entry}");
+            found.insert(entry, (why, ALIGN_BUILDS));
         }
 
-        let fix = if built.is_some() {
-            "use the same value in both namespaces and build again, or read it at run time; `apply --build` builds a \
-             separate image"
-        } else {
-            "to compare the values, deploy the source with `apply --build`, and promote with the role edit there"
-        };
-        let hazards = found.into_iter().map(|(entry, why)| {
+        let hazards = found.into_iter().map(|(entry, (why, fix))| {
             let effect =
                 format!("deploy the image {} of {}, which was built with {why}", image.promoted.image, self.title());
             let hazard = Hazard::new(HazardKind::OtherBuild, format!("{target}/{entry}"), effect).with_fix(fix);
             (entry, hazard)
         });
         Ok(hazards.collect())
+    }
+
+    /// Finds the build by the name of its image, because another service may have it in the source.
+    fn build_of(&self, image: &ChosenImage) -> Decided<SourceBuild> {
+        let of_builder = self.builders(image).next().map(|release| self.record_of(release)).transpose()?.flatten();
+        let is_exact = of_builder.is_some();
+        let record = if is_exact { of_builder } else { self.record_of(&self.live)? };
+        let Some(record) = record else { return Ok(SourceBuild::default()) };
+
+        let name = pushed_images::unpinned(&image.promoted.source_pin).and_then(|(it, _)| complete_name(it));
+        let services = released_images(&record).into_iter().filter(|(_, theirs)| complete_name(&theirs.image) == name);
+        let best = services.min_by_key(|(service, theirs)| (theirs.build.is_none(), *service != image.service));
+        let Some((service, theirs)) = best else { return Ok(SourceBuild::default()) };
+
+        let renamed = |name: &str| if name == service { image.service.clone() } else { name.to_owned() };
+        let is_used = |name: &str| name == service || theirs.build.iter().flatten().any(|(it, _)| it.service == name);
+        let entries = record.recording.iter().flat_map(|recording| &recording.foreign_build_inputs);
+        let entries = entries.filter_map(|entry| entry.split_once('/')).filter(|(owner, _)| is_used(owner));
+        let inherited = entries.map(|(owner, input)| format!("{}/{input}", renamed(owner))).collect();
+
+        let rename =
+            |(input, value): (BuildInput, _)| (BuildInput { service: renamed(&input.service), ..input }, value);
+        let inputs = theirs.build.map(|inputs| inputs.into_iter().map(rename).collect());
+        Ok(SourceBuild { inputs, is_exact, inherited })
     }
 
     /// Returns the releases that have built an image, the newest first.

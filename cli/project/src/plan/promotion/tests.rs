@@ -2,11 +2,7 @@
 
 use std::rc::Rc;
 
-use copepod_api::{
-    ClusterLevel, Status, Timestamp,
-    releases::{ReleasedObject, content::ReleaseContent},
-    transactions::ServerLimits,
-};
+use copepod_api::{ClusterLevel, Status, Timestamp, releases::content::ReleaseContent, transactions::ServerLimits};
 use serde_json::{Value, json};
 
 use super::*;
@@ -25,6 +21,8 @@ struct Cluster {
     releases: Vec<(Release, ProjectRecording)>,
     pins: Vec<Value>,
     hides_content: bool,
+    /// The names of staging's stopped Deployments.
+    stopped: Vec<&'static str>,
 }
 
 fn manifest(digit: char) -> String {
@@ -73,6 +71,13 @@ impl Cluster {
         &mut self.releases.last_mut().unwrap().0
     }
 
+    /// Records the commit of an image in the PushedImage of a tag or a pin.
+    fn mark(&mut self, reference: &str, digit: char, commit: &str) {
+        let name = pushed_images::key_of("", reference).unwrap().name().to_owned();
+        let annotations = json!({PUSHED_FROM: format!("{}:{commit}", manifest(digit))});
+        self.pins.push(json!({"metadata": {"name": name, "annotations": annotations}}));
+    }
+
     /// Adds a word for each release of staging, as `CAUSE:COMMIT:IMAGE`.
     fn of_words(words: &str) -> Cluster {
         let mut cluster = Cluster::default();
@@ -80,9 +85,7 @@ impl Cluster {
             let [cause, commit, image] = word.split(':').collect::<Vec<_>>()[..] else { panic!("{word}") };
             let digit = image.chars().next().unwrap();
             if cause == "rebuild" {
-                let name = pushed_images::key_of("", &pin("web", digit)).unwrap().name().to_owned();
-                let annotations = json!({PUSHED_FROM: format!("{}:{commit}", manifest(digit))});
-                cluster.pins.push(json!({"metadata": {"name": name, "annotations": annotations}}));
+                cluster.mark(&pin("web", digit), digit, commit);
                 continue;
             }
 
@@ -91,6 +94,9 @@ impl Cluster {
                 "ok" => (),
                 "apply" | "push" => release.spec.builds.clear(),
                 "env" => release.spec.cause = ReleaseCause::Variables,
+                "badenv" => {
+                    (release.spec.cause, release.status.phase) = (ReleaseCause::Variables, ReleasePhase::RolledBack)
+                }
                 "back" => release.spec.cause = ReleaseCause::Rollback,
                 "auto" => release.spec.cause = ReleaseCause::AutomaticRollback,
                 "edited" => release.status.changed = vec!["deployment/web".into()],
@@ -132,7 +138,13 @@ impl Cluster {
             fill(&mut facts.lists, |(address, _)| {
                 Some(if address.place.namespace == "staging" { self.pins.clone() } else { Vec::new() })
             });
-            fill(&mut facts.objects, |_| Err(Status::new(404, "NotFound", "not found")));
+            fill(&mut facts.objects, |ObjectAddress { place, .. }| {
+                if place.namespace != "staging" || place.plural != "deployments" {
+                    return Err(Status::new(404, "NotFound", "not found"));
+                }
+                let running = json!({"kind": "Deployment", "spec": {"replicas": 1}});
+                Ok(if self.stopped.contains(&place.name.as_str()) { stops::stop_patch(&running) } else { running })
+            });
             fill(&mut facts.heads, |_| head.to_owned());
             fill(&mut facts.commit_times, |_| None);
             fill(&mut facts.commits, |_| Some(true));
@@ -160,7 +172,14 @@ fn only_the_tested_code_of_the_checkout_is_promoted() {
         ("ok::1", "a", UNTESTED),
         ("ok:a:1", "", UNTESTED),
         ("edited:a:1", "a", UNTESTED),
-        ("ok:a:1 env::1", "a", ""),
+        ("ok:a:1 env:a:1", "a", ""),
+        ("ok:a:1 badenv:a:1 auto:a:1", "a", ""),
+        ("ok:a:1 failed:b:2 env:b:2", "b", ""),
+        ("ok:a:1 failed:a:2 back:a:1", "a", ""),
+        ("ok:a:1 failed:b:1 back:a:1", "b", "release 2 of app in namespace staging has not succeeded"),
+        ("ok:a:1 crashed:b:1 auto:a:1 env:a:1", "b", "release 2 of app in namespace staging has not succeeded"),
+        ("ok:a:1 crashed:a:2 auto:a:1", "a", "release 2 of app in namespace staging has not succeeded"),
+        ("ok:a:1 crashed:b:1 auto:a:1 ok:b:1", "b", ""),
         ("ok:a:1 apply:b:1", "b", UNTESTED),
         ("ok:a:1 rebuild:b:1", "b", ""),
         ("ok:a:1 rebuild:b:1", "a", ""),
@@ -186,10 +205,51 @@ fn only_the_tested_code_of_the_checkout_is_promoted() {
 }
 
 #[test]
+fn an_image_is_untested_if_all_its_services_are_stopped() {
+    let mut cluster = Cluster::of_words("ok:a:1");
+    let objects = &mut cluster.releases[0].0.spec.objects;
+    objects.push(ReleasedObject { name: "worker".into(), ..objects[0].clone() });
+    objects.push(ReleasedObject { group: "batch".into(), plural: "jobs".into(), ..objects[0].clone() });
+
+    for (stopped, expected) in [(vec!["web"], ""), (vec!["web", "worker"], UNTESTED)] {
+        cluster.stopped = stopped;
+        assert_eq!(cluster.outcome("a", files("/laptop", PLAIN, None)), expected);
+    }
+}
+
+#[test]
+fn each_pushed_image_has_its_own_commit() {
+    let services = "api: {image: api}, web: {image: web}";
+    let mut cluster = Cluster::default();
+    for (commit, web) in [("a", '2'), ("b", '3')] {
+        let pins = [pin("api", '1'), pin("web", web)];
+        cluster.build("staging", commit, &pins, files("/ci", services, None)).spec.builds.clear();
+    }
+
+    for (mark, expected) in
+        [(None, UNTESTED), (Some(('1', "a")), UNTESTED), (Some(('4', "b")), UNTESTED), (Some(('1', "b")), "")]
+    {
+        cluster.pins.clear();
+        if let Some((digit, commit)) = mark {
+            cluster.mark("api", digit, commit);
+        }
+        assert_eq!(cluster.outcome("b", files("/laptop", services, None)), expected, "{mark:?}");
+    }
+
+    // The mark also outweighs the first release with the image.
+    cluster.releases[0].0.spec.commit = "b".into();
+    cluster.pins.clear();
+    cluster.mark("api", '1', "a");
+    assert_eq!(cluster.outcome("b", files("/laptop", services, None)), UNTESTED);
+}
+
+#[test]
 fn an_image_must_have_the_values_that_the_target_would_build_it_with() {
     let with_base = "web: {build: {additional_contexts: {lib: 'service:lib'}}, image: web}, \
                      lib: {build: {args: [URL]}, profiles: [never]}";
     let staged = "web: {build: {target: debug}, image: web}";
+    let unbuilt = "web: {image: web}";
+    let renamed = "web: {image: web}, base: {build: {context: ., args: [URL]}, image: web}";
     let labelled = "web: {build: {labels: [URL]}, image: web}";
 
     for (built, built_url, wanted, wanted_url, expected) in [
@@ -201,6 +261,11 @@ fn an_image_must_have_the_values_that_the_target_would_build_it_with() {
         (PLAIN, None, WITH_URL, Some("secret"), "other-build:shop/web/URL"),
         (with_base, Some("secret"), with_base, Some("other"), "other-build:shop/lib/URL"),
         (staged, None, PLAIN, None, "other-build:shop/web/build.target"),
+        (PLAIN, None, unbuilt, None, ""),
+        (WITH_URL, Some("secret"), unbuilt, None, "other-build:shop/web/URL"),
+        (staged, None, unbuilt, None, "other-build:shop/web/build.target"),
+        (renamed, Some("secret"), PLAIN, None, "other-build:shop/web/URL"),
+        (renamed, Some("secret"), WITH_URL, Some("secret"), ""),
         (labelled, Some("secret"), labelled, Some("other"), ""),
     ] {
         let mut cluster = Cluster::default();
@@ -227,6 +292,26 @@ fn arguments_that_cannot_be_compared_are_not_taken_for_equal() {
     cluster.hides_content = false;
     cluster.releases[0].1.foreign_build_inputs.insert("web/URL".into());
     assert_eq!(cluster.outcome("a", files("/laptop", WITH_URL, Some("x"))), "other-build:shop/web/URL");
+
+    cluster.releases[0].1.files = files("/ci", "web: {image: web}", None).files;
+    assert_eq!(cluster.outcome("a", files("/laptop", "web: {image: web}", None)), "other-build:shop/web/URL");
+}
+
+#[test]
+fn the_live_release_describes_an_image_that_no_release_has_built() {
+    let staged = "web: {build: {target: debug}, image: web}";
+    for (live, wanted, expected) in [
+        (PLAIN, PLAIN, ""),
+        (staged, staged, ""),
+        (WITH_URL, PLAIN, "other-build:shop/web/URL"),
+        (WITH_URL, WITH_URL, "other-build:shop/web/URL"),
+        (staged, PLAIN, "other-build:shop/web/build.target"),
+        ("web: {image: web}", staged, "other-build:shop/web/build.target"),
+    ] {
+        let mut cluster = Cluster::default();
+        cluster.build("staging", "a", &[pin("web", '1')], files("/ci", live, Some("x"))).spec.builds.clear();
+        assert_eq!(cluster.outcome("a", files("/laptop", wanted, Some("x"))), expected, "{live} {wanted}");
+    }
 }
 
 #[test]
@@ -237,7 +322,11 @@ fn an_accepted_promotion_has_no_hazards_when_it_is_repeated() {
     let first = cluster.promote("b", own.clone()).unwrap();
     assert_eq!((first.hazards.len(), first.origin.commit.as_str()), (2, "a"));
 
+    // A plain apply has accepted nothing.
     cluster.build("shop", "b", &[pin("web", '1')], own.clone());
+    assert_eq!(cluster.outcome("b", own.clone()), format!("{UNTESTED} other-build:shop/web/URL"));
+
+    cluster.releases[1].0.spec.images_from = "staging".into();
     assert_eq!(cluster.outcome("b", own.clone()), "other-build:shop/web/URL");
 
     cluster.releases[1].1.foreign_build_inputs = first.foreign_inputs;
