@@ -346,7 +346,10 @@ pub struct ComposeSeed {
     pub is_withheld: bool,
     /// The PVC does not exist, or its first copy is incomplete.
     pub is_new: bool,
-    /// The new PVC has the data of a preview's parent, so it gets only the files that Git tracks, and loses none.
+    /// The PVC begins with the data of a preview's parent. Files that the checkout does not have are therefore no reason
+    /// to withhold those that Git ignores.
+    pub is_copied: bool,
+    /// That PVC is new. The local files are written over its data, and only the parent's tracked files may be removed.
     pub is_overlay: bool,
     /// The PVC is new, and must not start empty.
     pub is_required: bool,

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use copepod_api::{NamespacedName, Object, User, previews::PreviewMark, resource::NAMESPACES};
+use copepod_api::{
+    NamespacedName, Object, User,
+    previews::{DOMAIN_ANNOTATION, PreviewMark},
+    resource::NAMESPACES,
+};
 use copepod_store::{CollectionSnapshot, View};
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -30,11 +34,13 @@ pub struct RbacIndex {
     cluster_roles: DecodedCollection<Role>,
     bindings: DecodedCollection<Binding>,
     cluster_bindings: DecodedCollection<Binding>,
-    /// By namespace (empty for the whole cluster), then by subject.
-    grants: BTreeMap<Arc<str>, BTreeMap<Grantee, Vec<Grant>>>,
+    grants: Arc<GrantsByNamespace>,
     /// For the marks of previews.
     namespaces: CollectionSnapshot,
 }
+
+/// By namespace (empty for the whole cluster), then by subject.
+type GrantsByNamespace = BTreeMap<Arc<str>, BTreeMap<Grantee, Vec<Grant>>>;
 
 /// One binding, for one of its subjects.
 pub(crate) struct Grant {
@@ -104,11 +110,14 @@ impl RbacIndex {
 
     /// Whether the index is up to date for `view`.
     pub fn is_of(&self, view: &View) -> bool {
+        self.has_grants_of(view) && self.namespaces.ptr_eq(&view.snapshot(&NAMESPACES))
+    }
+
+    fn has_grants_of(&self, view: &View) -> bool {
         self.roles.snapshot.ptr_eq(&view.snapshot(&ROLES))
             && self.cluster_roles.snapshot.ptr_eq(&view.snapshot(&CLUSTER_ROLES))
             && self.bindings.snapshot.ptr_eq(&view.snapshot(&ROLE_BINDINGS))
             && self.cluster_bindings.snapshot.ptr_eq(&view.snapshot(&CLUSTER_ROLE_BINDINGS))
-            && self.namespaces.ptr_eq(&view.snapshot(&NAMESPACES))
     }
 
     /// The index of another view, usually a later one. Reuses what has not changed.
@@ -118,10 +127,14 @@ impl RbacIndex {
             cluster_roles: DecodedCollection::of(view.snapshot(&CLUSTER_ROLES), &self.cluster_roles),
             bindings: DecodedCollection::of(view.snapshot(&ROLE_BINDINGS), &self.bindings),
             cluster_bindings: DecodedCollection::of(view.snapshot(&CLUSTER_ROLE_BINDINGS), &self.cluster_bindings),
-            grants: BTreeMap::new(),
+            grants: self.grants.clone(),
             namespaces: view.snapshot(&NAMESPACES),
         };
-        let mut grants: BTreeMap<Arc<str>, BTreeMap<Grantee, Vec<Grant>>> = BTreeMap::new();
+        if self.has_grants_of(view) {
+            return index;
+        }
+
+        let mut grants = GrantsByNamespace::new();
         for (name, (_, binding)) in index.cluster_bindings.rows.iter().chain(&index.bindings.rows) {
             let place: &str = &name.namespace;
             let rules = index.rules_of(&binding.role, place).unwrap_or_default();
@@ -130,7 +143,7 @@ impl RbacIndex {
                 grants.entry(place.into()).or_default().entry(holder).or_default().push(grant);
             }
         }
-        index.grants = grants;
+        index.grants = Arc::new(grants);
         index
     }
 
@@ -172,9 +185,12 @@ impl RbacIndex {
 
     /// Whether this namespace does not exist, and would be a preview that the user may view.
     pub fn is_missing_preview(&self, user: &User, namespace: &str) -> bool {
-        self.namespaces.get(&NamespacedName::new("", namespace)).is_none()
-            && possible_previews(namespace)
-                .any(|(parent, name)| self.allowing(user, &preview_access("get", parent, name)).is_some())
+        let get = |name: &str| self.namespaces.get(&NamespacedName::new("", name));
+        get(namespace).is_none()
+            && possible_previews(namespace).any(|(parent, name)| {
+                get(parent).is_some_and(|parent| parent.meta.annotations.contains_key(DOMAIN_ANNOTATION))
+                    && self.allowing(user, &preview_access("get", parent, name)).is_some()
+            })
     }
 
     fn allowing<'a>(&'a self, user: &'a User, wish: &AccessRequest<'a>) -> Option<(Grantee, &'a Grant)> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use copepod_access::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES};
-use copepod_api::resource::{SECRETS, SERVICE_ACCOUNTS};
+use copepod_api::resource::{NAMESPACES, SECRETS, SERVICE_ACCOUNTS};
 use copepod_store::ClusterStore;
 
 use crate::{
@@ -66,9 +66,10 @@ impl ApiFrontend {
     pub fn new(store: Arc<dyn ClusterStore>, tunnels: Arc<dyn Tunnels>, config: ApiServerConfig) -> ApiFrontend {
         let webhooks = Webhooks::new(tunnels.clone());
         let credentials = [USERS, REVOCATIONS, SERVICE_ACCOUNTS, SECRETS];
-        let permissions = [ROLES, ROLE_BINDINGS, CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS];
+        // The rights in a preview depend on its Namespace.
+        let permissions = [ROLES, ROLE_BINDINGS, CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS, NAMESPACES];
         ApiFrontend {
-            open_streams: OpenStreams::start(store.clone(), [credentials, permissions].concat()),
+            open_streams: OpenStreams::start(store.clone(), [&credentials[..], &permissions[..]].concat()),
             recorded_uses: Mutex::default(),
             store,
             versions: Arc::new(VersionConverter::new(webhooks.clone())),

@@ -141,7 +141,12 @@ async fn ask_node(backups: &ClusterBackups, task: &LocalTask, others: &[LocalTas
         Some(DirectoryCopy { claim, from: other.source.clone()?, to: other.handle.clone() })
     });
     let operation = match task.source.clone() {
-        Some(from) => VolumeOperation::Copy { from, is_volume: task.makes_volume(), others: others.collect() },
+        Some(from) => VolumeOperation::Copy {
+            from,
+            is_volume: task.makes_volume(),
+            others: others.collect(),
+            is_for_preview: task.is_of_parent(),
+        },
         None => VolumeOperation::Remove,
     };
     let place = VolumePlace::Local { handle: task.handle.clone() };

@@ -22,6 +22,7 @@ mod pod_counts;
 pub mod previews;
 pub mod resume_point;
 mod service_index;
+pub mod size_limits;
 pub mod view;
 pub mod writers;
 

@@ -287,6 +287,11 @@ impl View {
         PreviewMark::of(&self.object(&Key::new(NAMESPACES, "", namespace))?.meta)
     }
 
+    /// Returns the Namespace and the mark of each preview.
+    pub fn previews(&self) -> impl Iterator<Item = (&Key, PreviewMark<'_>)> {
+        self.objects(&NAMESPACES, None).filter_map(|it| Some((&it.key, PreviewMark::of(&it.meta)?)))
+    }
+
     /// Returns when the state was last restored from a backup.
     pub fn restored_at(&self) -> Option<Timestamp> {
         let namespace = self.object(&Key::new(NAMESPACES, "", RESTORES_NAMESPACE))?;

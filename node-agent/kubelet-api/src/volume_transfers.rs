@@ -171,7 +171,7 @@ fn carry_out(
         VolumeOperation::Remove => {
             return storage.delete(handle.unwrap_or_default()).and_then(|()| link.send_document(&greeting));
         }
-        VolumeOperation::Copy { from, is_volume, others } => {
+        VolumeOperation::Copy { from, is_volume, others, is_for_preview } => {
             let mut claims = vec![request.claim.as_str()];
             claims.extend(others.iter().map(|copy| copy.claim.as_str()));
             if claims.iter().any(|claim| storage.is_restoring(&request.namespace, claim)) {
@@ -180,7 +180,7 @@ fn carry_out(
             let cgroups = || cgroups_of(transfers, &users_of(transfers, &request.namespace, &claims));
             let mut pairs = vec![(from.as_str(), handle.unwrap_or_default())];
             pairs.extend(others.iter().map(|copy| (copy.from.as_str(), copy.to.as_str())));
-            storage.copy(&pairs, *is_volume, &cgroups, check)?;
+            storage.copy(&pairs, *is_volume, *is_for_preview, &cgroups, check)?;
             return link.send_document(&greeting);
         }
         VolumeOperation::Save { deduplicates, hook_millis, .. } => {

@@ -55,6 +55,12 @@ impl CopyDisk {
         check(self.policy, disk, size, freed)
     }
 
+    /// Checks that `n_bytes` may be added without reaching the mark at which the node deletes old copies and logs.
+    pub fn check_without_reclaim(&self, n_bytes: u64) -> io::Result<()> {
+        let disk = self.unclaimed(*lock(&self.promised))?;
+        check_without_reclaim(self.policy.unwrap_or_default(), disk, n_bytes)
+    }
+
     /// Begins a copy that has claimed nothing yet.
     pub fn claim(&self) -> RoomClaim {
         RoomClaim(Arc::new(ClaimedRoom { disk: self.clone(), use_so_far: Mutex::default() }))
@@ -231,6 +237,14 @@ fn check(policy: Option<DiskPolicy>, mut disk: DiskReading, size: DiskSpace, fre
     if size.n_files > room.n_files {
         let message = format!("it needs {} inodes, but the disk has room for {} files", size.n_files, room.n_files);
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+    }
+    Ok(())
+}
+
+fn check_without_reclaim(policy: DiskPolicy, disk: DiskReading, needed: u64) -> io::Result<()> {
+    let kept_free = policy.marks(disk.capacity).reclaim;
+    if disk.capacity > 0 && needed > disk.available.saturating_sub(kept_free) {
+        return Err(NotEnoughSpace { needed, available: disk.available, kept_free }.into());
     }
     Ok(())
 }

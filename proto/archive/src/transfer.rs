@@ -203,6 +203,9 @@ pub enum VolumeOperation {
         /// Further copies of the same moment. Only previews have them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         others: Vec<DirectoryCopy>,
+        /// The copies are for a preview. They must not cost other data its room, and only a user repeats them.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_for_preview: bool,
     },
     /// Removes a local directory, and greets when it is done.
     Remove,

@@ -57,7 +57,7 @@ impl PreviewTarget {
         copepod_project::previews::check(checkout)?;
         let lifetime = until.map(|until| checked_lifetime(until, Timestamp::now())).transpose()?;
 
-        let opened = self.request(client, lifetime.map(|lifetime| lifetime.max(APPLY_ALLOWANCE))).await?;
+        let opened = self.request(client, lifetime.map(|lifetime| lifetime.max(APPLY_ALLOWANCE)), "").await?;
         if opened.namespace != self.namespace {
             return Err(CliError::new(format!("the server has opened the namespace {}", plain(&opened.namespace))));
         }
@@ -67,11 +67,12 @@ impl PreviewTarget {
         Ok(opened)
     }
 
-    /// Does the checks of `open` for a command that changes nothing.
-    pub async fn require(&self, client: &Client, checkout: &ProjectCheckout) -> CliResult {
+    /// Does the checks of `open` for a command that changes nothing. Returns the PVCs that begin as a copy.
+    pub async fn require(&self, client: &Client, checkout: &ProjectCheckout) -> CliResult<Vec<String>> {
         copepod_project::previews::check(checkout)?;
         if self.metadata(client).await?.is_some() {
-            return Ok(());
+            let opened = unless_forbidden(self.request(client, None, "?dryRun=All").await)?;
+            return Ok(opened.map(|opened| opened.volumes).unwrap_or_default());
         }
 
         let PreviewTarget { parent, name, .. } = self;
@@ -79,9 +80,10 @@ impl PreviewTarget {
         Err(CliError::new(message).hint(format!("create it with `copepod -n {parent} apply --preview {name}`")))
     }
 
-    /// Starts the lifetime after an apply, even after one that has failed, and returns the outcome of the command.
+    /// Starts the lifetime after an apply, and returns the outcome of the command.
     pub async fn finish(&self, client: &Client, until: Option<TypedTime>, outcome: CliResult) -> CliResult {
-        if outcome.as_ref().is_err_and(CliError::is_unavailable) {
+        // A renewal repeats a failed copy, so after a failure it is sent only to correct the lifetime.
+        if outcome.as_ref().is_err_and(|error| error.is_unavailable() || until.is_none()) {
             return outcome;
         }
 
@@ -107,11 +109,11 @@ impl PreviewTarget {
 
         // The time may have passed since it was checked.
         let lifetime = until.map(|until| lifetime(until, Timestamp::now()).unwrap_or_default());
-        self.request(client, lifetime).await.map(drop)
+        self.request(client, lifetime, "").await.map(drop)
     }
 
-    async fn request(&self, client: &Client, lifetime: Option<Duration>) -> CliResult<OpenedPreview> {
-        let path = previews::path(&self.parent, &self.name);
+    async fn request(&self, client: &Client, lifetime: Option<Duration>, query: &str) -> CliResult<OpenedPreview> {
+        let path = previews::path(&self.parent, &self.name) + query;
         let request = json!(PreviewRequest { lifetime_seconds: lifetime.map(|it| it.as_secs().max(1)) });
         let send =
             async |server: &Client| server.post(&path, &request).await?.map_err(|status| refused_by_endpoint(&status));

@@ -146,7 +146,7 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
     }
 
     match &preview {
-        Some(preview) if apply.dry_run => preview.require(client, &checkout).await?,
+        Some(preview) if apply.dry_run => intent.copied_volumes = preview.require(client, &checkout).await?,
         Some(preview) => intent.copied_volumes = preview.open(client, &checkout, apply.until).await?.volumes,
         None => (),
     }

@@ -13,6 +13,7 @@ use copepod_api::{
     CollectMap, Quantity,
     json::set_field,
     persistent_volumes::{NOMINAL_SIZE, NOMINAL_SIZE_LABEL},
+    previews::PARENT_LABEL,
     transactions::TxnAction,
 };
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
@@ -25,7 +26,7 @@ use crate::{
     error::{CliError, CliResult, ErrorContext, needs_copepod},
     flags::{DryRun, seconds},
     manifests::sources,
-    output::{formats::OutputFormat, text},
+    output::{formats::OutputFormat, plain, text},
 };
 
 /// The API's limit for the data of a Secret or ConfigMap.
@@ -240,8 +241,8 @@ pub(super) async fn ensure_namespace(
     review: impl Future<Output = CliResult>,
 ) -> CliResult {
     let namespaces = client.api::<Namespace>(None);
-    if namespaces.get(name).await?.is_ok() {
-        return Ok(());
+    if let Ok(existing) = namespaces.get(name).await? {
+        return refuse_preview(name, &existing);
     }
     review.await?;
 
@@ -255,6 +256,13 @@ pub(super) async fn ensure_namespace(
         Err(status) => return Err(status.into()),
     }
     Ok(())
+}
+
+/// Fails for a preview, which would erase the application when it expires.
+fn refuse_preview(name: &str, namespace: &Value) -> CliResult {
+    let Some(parent) = namespace["metadata"]["labels"][PARENT_LABEL].as_str() else { return Ok(()) };
+    let message = format!("the namespace {name} is a preview of {}, and expires with all its data", plain(parent));
+    Err(CliError::new(message).hint("nothing was changed; use another name, or delete the preview first"))
 }
 
 /// Checks a size. Less than 1 MiB is a mistake: Docker's `500m` would be half a byte.
@@ -423,5 +431,12 @@ mod tests {
         assert_eq!(refusal(b"A=1\nA=2"), "the key \"A\" is given twice");
         assert!(refusal(b"A=1\nhunter2").ends_with("env:2: expected KEY=VALUE"));
         assert!(refusal(&vec![b'#'; DATA_BYTES_MAX + 1]).ends_with("exceeds the limit of 1 MiB"));
+    }
+
+    #[test]
+    fn a_preview_does_not_count_as_the_namespace_to_create() {
+        refuse_preview("shop-demo", &json!({"metadata": {"name": "shop-demo"}})).unwrap();
+        let preview = json!({"metadata": {"labels": {PARENT_LABEL: "shop"}}});
+        assert!(refuse_preview("shop-demo", &preview).unwrap_err().message.contains("is a preview of shop"));
     }
 }

@@ -163,10 +163,11 @@ async fn read_inputs(
     let namespace = preview.as_ref().map(|preview| preview.namespace.as_str()).or(namespace);
 
     let checkout = manifests::read(&plan.sources, client, namespace).await?;
+    let mut intent = plan.options.intent(namespace.unwrap_or(client.namespace()));
     if let Some(preview) = &preview {
-        preview.require(client, &checkout).await?;
+        intent.copied_volumes = preview.require(client, &checkout).await?;
     }
-    Ok((checkout, plan.options.intent(namespace.unwrap_or(client.namespace()))))
+    Ok((checkout, intent))
 }
 
 fn print(

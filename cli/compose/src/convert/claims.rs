@@ -152,6 +152,7 @@ pub(super) fn add_bind(project: &mut Project, at: &YamlNode, bind: BindClaim) ->
             kind: if bind.is_mirror { SeedKind::Mirror } else { SeedKind::Writable },
             image: seed_image(bind.extension)?,
             is_new,
+            is_copied: is_copied(project, bind.name),
             is_overlay: is_new && !bind.is_mirror && is_copied(project, bind.name),
             is_required: is_new && has_files,
             is_withheld: bind.is_withheld,

@@ -1,14 +1,15 @@
 //! Decides whether a preview may be opened, and what that writes.
 //!
 //! The parent's annotation consents to sharing its variables and data. So a preview gets the stored variables, the registry
-//! logins for the same images, and the limits, but no other Secret. Its PVCs come with its first apply, and are filled
-//! when they appear (`copepod_store::previews`). Admission refuses a host that is taken.
+//! logins for the same images, the limits, and the lists of tracked files in the volumes, but no other Secret. Its PVCs
+//! come with its first apply, and are filled when they appear (`copepod_store::previews`). Admission refuses a host that
+//! is taken.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
     Gate, Key, Object, Patch, Request, RequestAction, RequestTarget, Status, StatusResult, Timestamp, User,
-    compose::{PROJECT_LABEL, networks::ENFORCED_LEVEL_LABEL},
+    compose::{PROJECT_LABEL, networks::ENFORCED_LEVEL_LABEL, tracked_files::FileVersions},
     json::{set_field, text_at},
     k8s_openapi::{
         ByteString,
@@ -61,9 +62,7 @@ pub fn plan(
     };
     requests.extend(missing_password(view, &preview.parent, password));
 
-    let claims = view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(&preview.parent));
-    let with_data = claims.filter(|claim| matches!(ParentData::of(view, claim), ParentData::Directory { .. }));
-    let volumes = with_data.map(|claim| claim.key.name().to_owned()).collect();
+    let volumes = claims_with_data(view, &preview.parent);
     Ok((OpenedPreview { namespace, host, is_new: existing.is_none(), volumes }, requests))
 }
 
@@ -122,10 +121,6 @@ fn namespace_and_host(view: &View, PreviewName { parent, name }: &PreviewName) -
     Ok((namespace, host))
 }
 
-fn marks(view: &View) -> impl Iterator<Item = (&Object, PreviewMark<'_>)> {
-    view.objects(&NAMESPACES, None).filter_map(|namespace| Some((&**namespace, PreviewMark::of(&namespace.meta)?)))
-}
-
 fn renewal(view: &View, existing: &Object, parent: &str, annotations: Value) -> StatusResult<Vec<Request>> {
     let name = existing.key.name();
     if PreviewMark::of(&existing.meta).is_none_or(|mark| mark.parent != parent) {
@@ -139,6 +134,7 @@ fn renewal(view: &View, existing: &Object, parent: &str, annotations: Value) -> 
 
     let patch = json!({"metadata": {"uid": existing.meta.uid, "annotations": annotations}});
     let mut requests = vec![Request::merge::<Namespace>(&writer(), "", name, patch)];
+    requests.extend(file_versions(view, parent, name));
 
     // The next apply must see the result of a new attempt to copy, and not the old failure.
     let failed = view.objects(&PERSISTENT_VOLUMES, None).filter(|volume| {
@@ -156,7 +152,8 @@ fn creation(view: &View, parent: &Object, namespace: &str, annotations: Value) -
     let parent_name = parent.key.name();
 
     // One that is being deleted counts, because it still uses memory and disk space.
-    let siblings = Vec::from_iter(marks(view).filter(|(_, it)| it.parent == parent_name).map(|(it, _)| it.key.name()));
+    let siblings =
+        Vec::from_iter(view.previews().filter(|(_, it)| it.parent == parent_name).map(|(key, _)| key.name()));
     if siblings.len() >= PREVIEWS_MAX {
         return Err(conflict(format!(
             "the namespace {parent_name} has reached the limit of {PREVIEWS_MAX} previews ({}); remove one with \
@@ -181,12 +178,29 @@ fn creation(view: &View, parent: &Object, namespace: &str, annotations: Value) -
     let secrets = view.objects(&SECRETS, Some(parent_name)).filter(|secret| is_shared(secret));
     requests.extend(secrets.map(|secret| copy(secret, &["type", "data"], namespace)));
     requests.extend(empty_variables(view, parent_name, namespace));
+    requests.extend(file_versions(view, parent_name, namespace));
 
     // A new quota refuses what it counts until it has a status, so it comes last.
     for resource in [resource_of::<LimitRange>(), RESOURCE_QUOTAS] {
         requests.extend(view.objects(&resource, Some(parent_name)).map(|limit| copy(limit, &["spec"], namespace)));
     }
     Ok(requests)
+}
+
+fn claims_with_data(view: &View, parent: &str) -> Vec<String> {
+    let claims = view.objects(&PERSISTENT_VOLUME_CLAIMS, Some(parent));
+    let with_data = claims.filter(|claim| matches!(ParentData::of(view, claim), ParentData::Directory { .. }));
+    with_data.map(|claim| claim.key.name().to_owned()).collect()
+}
+
+/// Copies the lists of tracked files for the volumes that are yet to be copied. Only they show the first apply which
+/// files the pull request has deleted.
+fn file_versions(view: &View, parent: &str, namespace: &str) -> Vec<Request> {
+    let mut claims = claims_with_data(view, parent);
+    claims.retain(|claim| view.object(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, claim.as_str())).is_none());
+
+    let keys = claims.iter().map(|claim| Key::new(SECRETS, parent, FileVersions::secret_name(claim)));
+    keys.filter_map(|key| Some(copy(view.object(&key)?, &["type", "data"], namespace))).collect()
 }
 
 /// Copies some fields of an object, without the metadata that ties it to a project.

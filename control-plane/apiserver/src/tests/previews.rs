@@ -4,7 +4,7 @@ use copepod_access::CLUSTER_ROLES;
 use copepod_api::{
     ClusterLevel, EncodedObject, Key, Timestamp,
     compose::PROJECT_LABEL,
-    persistent_volumes::{COPY_ERROR_ANNOTATION, LOCAL_PROVISIONER, affinity_to},
+    persistent_volumes::{COPY_ERROR_ANNOTATION, LOCAL_PROVISIONER, QUOTAS_ANNOTATION, affinity_to},
     previews::{DOMAIN_ANNOTATION, OpenedPreview, path},
     resource::{CONFIG_MAPS, PERSISTENT_VOLUMES},
 };
@@ -222,7 +222,10 @@ async fn rights_in_a_preview_follow_the_grant_in_the_parent() {
     let ci = &parent.ci;
     let by_name = |name: &str| format!("{NAMESPACES}?fieldSelector=metadata.name%3D{name}");
 
-    // A preview that does not exist is reported as missing.
+    // A preview that does not exist is reported as missing, but only if the parent allows previews.
+    parent.allow("default", Value::Null).await;
+    assert_eq!(viewer.get(PREVIEW).await.code, 403);
+    parent.allow("default", json!("preview.test")).await;
     assert_eq!([ci.get(PREVIEW).await.code, ci.send(Method::DELETE, PREVIEW, &[], "").await.code], [404, 404]);
     assert!(ci.get(&by_name("default-pr-1")).await.names().is_empty());
 
@@ -289,4 +292,43 @@ async fn a_claim_is_refused_unless_it_gets_the_parents_data_in_a_volume_of_its_o
 
     let chosen = json!({"spec": {"volumeName": "db"}});
     assert_refused(parent.ci.patch(&format!("{claims}/new"), MERGE, &chosen).await, "volumeName");
+}
+
+#[tokio::test]
+async fn a_copy_is_not_smaller_than_its_source_if_sizes_are_enforced() {
+    let parent = Parent::new().await;
+    let memory = &parent.server.memory;
+    memory.write("storageclasses", json!({"metadata": {"name": "local"}, "provisioner": LOCAL_PROVISIONER}));
+    parent.add_volume("db", LOCAL_PROVISIONER);
+    succeeded(parent.open("pr-1").await);
+
+    let claims = format!("{PREVIEW}/persistentvolumeclaims?dryRun=All");
+    let mut small = claim("db");
+    small["spec"]["resources"]["requests"]["storage"] = json!("500Mi");
+    succeeded(parent.ci.post(&claims, &small).await);
+
+    memory.write("nodes", json!({"metadata": {"name": "n1", "annotations": {QUOTAS_ANNOTATION: "true"}}}));
+    assert_refused(parent.ci.post(&claims, &small).await, "raise its size to 1Gi");
+    succeeded(parent.ci.post(&claims, &claim("db")).await);
+}
+
+#[tokio::test]
+async fn a_preview_gets_the_list_of_tracked_files_until_it_has_the_volume() {
+    let parent = Parent::new().await;
+    let memory = &parent.server.memory;
+    memory.write("storageclasses", json!({"metadata": {"name": "local"}, "provisioner": LOCAL_PROVISIONER}));
+    parent.add_volume("code", LOCAL_PROVISIONER);
+    memory.write("secrets", json!({"metadata": {"name": "code.file-versions"}}));
+
+    let open_with = async |files: &str| {
+        let path = "/api/v1/namespaces/default/secrets/code.file-versions";
+        succeeded(parent.admin.patch(path, MERGE, &json!({"data": {"files": files}})).await);
+        succeeded(parent.open("pr-1").await);
+        succeeded(parent.ci.get(&format!("{PREVIEW}/secrets/code.file-versions")).await)["data"]["files"].clone()
+    };
+    assert_eq!(open_with("MQ==").await, "MQ==");
+    assert_eq!(open_with("Mg==").await, "Mg==");
+
+    succeeded(parent.ci.post(&format!("{PREVIEW}/persistentvolumeclaims"), &claim("code")).await);
+    assert_eq!(open_with("Mw==").await, "Mg==");
 }

@@ -15,12 +15,8 @@ use crate::{Controller, requests};
 pub const CONTROLLER: Controller =
     Controller { name: "preview-expiry-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
-fn previews(view: &View) -> impl Iterator<Item = (&Key, PreviewMark<'_>)> {
-    view.objects(&NAMESPACES, None).filter_map(|namespace| Some((&namespace.key, PreviewMark::of(&namespace.meta)?)))
-}
-
 fn all(view: &View) -> Vec<Key> {
-    previews(view).map(|(key, _)| key.clone()).collect()
+    view.previews().map(|(key, _)| key.clone()).collect()
 }
 
 fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
@@ -36,7 +32,7 @@ fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
     if !states.any(|state| state.meta.annotations.contains_key(DOMAIN_ANNOTATION)) {
         return Vec::new();
     }
-    previews(view).filter(|(_, mark)| mark.parent == changed.name()).map(|(key, _)| key.clone()).collect()
+    view.previews().filter(|(_, mark)| mark.parent == changed.name()).map(|(key, _)| key.clone()).collect()
 }
 
 fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {

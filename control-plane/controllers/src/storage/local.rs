@@ -15,7 +15,7 @@ pub mod snapshots;
 pub mod tasks;
 
 use copepod_api::{
-    Key, Request, RequestAction, TypedObject, User,
+    Request, RequestAction, TypedObject, User,
     json::{set_field, text},
     k8s_openapi::api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim},
@@ -23,12 +23,10 @@ use copepod_api::{
     },
     persistent_volumes::{
         self, DISPOSABLE_ANNOTATION, FILES_FINALIZER, LIMITED_ANNOTATION, LOCAL_PROVISIONER, PROVISIONED_BY_ANNOTATION,
-        QUOTAS_ANNOTATION,
     },
-    resource::NODES,
     volume_state::VolumeEdit,
 };
-use copepod_store::View;
+use copepod_store::{View, size_limits::initial_limit};
 use serde_json::json;
 
 /// Returns whether a directory can serve a PVC. With `ReadWriteMany`, all its pods still run on one node.
@@ -41,11 +39,6 @@ pub(super) fn is_directory(claim: &PersistentVolumeClaim) -> bool {
 
 fn user() -> User {
     User::system("system:controller:persistent-volume-binder")
-}
-
-fn has_quotas(view: &View, node: &str) -> bool {
-    view.object(&Key::new(NODES, "", node))
-        .is_some_and(|node| node.meta.annotations.get(QUOTAS_ANNOTATION) == Some("true"))
 }
 
 pub(super) fn volume_name(claim_uid: &str) -> String {
@@ -62,9 +55,7 @@ pub(super) fn new_volume(
 ) -> Request {
     let (name, key) = (volume_name(claim.uid()), claim.key());
     let mut annotations = json!({PROVISIONED_BY_ANNOTATION: LOCAL_PROVISIONER});
-    if has_quotas(view, node)
-        && let Some(limit) = size_limit::initial_limit(view, claim.object(), class.object())
-    {
+    if let Some(limit) = initial_limit(view, node, key.namespace(), claim.object().value(), class.object()) {
         set_field(&mut annotations, [LIMITED_ANNOTATION], json!(limit));
     }
     if let Some(source) = source {

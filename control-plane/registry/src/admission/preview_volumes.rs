@@ -4,11 +4,15 @@
 //! before anything is written.
 
 use copepod_api::{
-    StatusResult,
-    persistent_volumes::LOCAL_PROVISIONER,
+    Object, Quantity, StatusResult,
+    persistent_volumes::{self, LOCAL_PROVISIONER},
     resource::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES},
 };
-use copepod_store::previews::{ParentData, parent_claim};
+use copepod_store::{
+    View,
+    previews::{ParentData, parent_claim},
+    size_limits::initial_limit,
+};
 use serde_json::Value;
 
 use super::{AdmissionPlugin, NONE, ObjectWrite};
@@ -45,9 +49,29 @@ fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, claim: &Value) -> S
     }
 
     let class = txn.get(&STORAGE_CLASSES, "", text_at(claim, "spec.storageClassName"));
-    if class.is_none_or(|class| text_at(class.value(), "provisioner") != LOCAL_PROVISIONER) {
+    let Some(class) = class.filter(|class| text_at(class.value(), "provisioner") == LOCAL_PROVISIONER) else {
         let why = format!("a preview can only use a StorageClass with the provisioner {LOCAL_PROVISIONER}");
+        return Err(write.forbidden(claim, why));
+    };
+
+    let requested = Quantity::parse(text_at(claim, "spec.resources.requests.storage"));
+    if let Some(size) = required_size(&txn.view, write.namespace(), claim, class)
+        && requested.is_ok_and(|requested| requested < size)
+    {
+        let why = format!("it is smaller than the parent's PVC that it is a copy of; raise its size to {size}");
         return Err(write.forbidden(claim, why));
     }
     Ok(())
+}
+
+/// Returns the size of the parent's volume, if the claim is its copy and will have its own size enforced.
+fn required_size(view: &View, namespace: &str, claim: &Value, class: &Object) -> Option<Quantity> {
+    let source = parent_claim(view, namespace, text_at(claim, "metadata.name"))?;
+    let ParentData::Directory { node, .. } = ParentData::of(view, source) else { return None };
+    if initial_limit(view, &node, namespace, claim, class) != Some("true") {
+        return None;
+    }
+
+    let volume = view.bound_volume(source.key.namespace(), source.key.name())?;
+    volume.spec.as_ref().map(persistent_volumes::size)
 }

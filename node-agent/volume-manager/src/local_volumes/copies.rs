@@ -7,7 +7,7 @@ use std::{
 };
 
 use copepod_archive::{
-    DiskSpace, KnownIds, ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot, space_of_tree,
+    DiskSpace, KnownIds, ProgressCheck, StagingDirectory, StagingLimit, TreeSnapshot, space_of_tree, space_sum,
 };
 use copepod_base::lock;
 
@@ -26,10 +26,13 @@ pub(super) struct CopyRefusal {
 impl LocalVolumes {
     /// Copies the first directory of each pair to the second, unless that is there. All copies show the same moment.
     /// `users` gives the cgroups of the pods that use the sources. With `is_volume`, the size of a copy may be limited.
+    ///
+    /// The failure of a copy for a preview is not remembered, because the leader repeats it only when a user asks.
     pub fn copy(
         &self,
         pairs: &[(&str, &str)],
         is_volume: bool,
+        is_for_preview: bool,
         users: &dyn Fn() -> Vec<String>,
         check: ProgressCheck<'_>,
     ) -> io::Result<()> {
@@ -51,13 +54,16 @@ impl LocalVolumes {
         }
         let mut has_begun = false;
         let copied = self.create_all_with(&targets, is_volume, |directories| {
+            if is_for_preview {
+                self.check_room_for_preview(&sources, check)?;
+            }
             let snapshots = self.plan_copies(&sources, directories, check)?;
             has_begun = true;
             self.fill(directories, snapshots, users, check)
         });
         lock(&self.state).refusals.remove(first);
         match copied {
-            Err(error) if has_begun && check().is_ok() => {
+            Err(error) if has_begun && !is_for_preview && check().is_ok() => {
                 let minutes = REFUSAL_LIFETIME.as_secs() / 60;
                 let why = format!("{error}; the next try is in {minutes} minutes, or when the source's pods stop");
                 let refusal = CopyRefusal { why: why.clone(), users: cgroups, at: Instant::now() };
@@ -68,24 +74,24 @@ impl LocalVolumes {
         }
     }
 
-    /// Fails before anything is copied if the disk has no room for all copies.
+    /// Fails unless all copies fit together, and without causing the deletion of the node's old copies and logs.
+    fn check_room_for_preview(&self, sources: &[PathBuf], check: ProgressCheck<'_>) -> io::Result<()> {
+        let mut total = DiskSpace::default();
+        for source in sources {
+            total = space_sum(total, space_of_tree(source, check)?);
+        }
+
+        self.disk.check_without_reclaim(total.n_bytes)?;
+        self.disk.check(total, DiskSpace::default())
+    }
+
+    /// Fails before anything is copied if the disk has no room for one of the copies.
     fn plan_copies(
         &self,
         sources: &[PathBuf],
         directories: &[PathBuf],
         check: ProgressCheck<'_>,
     ) -> io::Result<Vec<TreeSnapshot>> {
-        // Each snapshot compares only its own size with the room.
-        if sources.len() > 1 {
-            let mut total = DiskSpace::default();
-            for source in sources {
-                let size = space_of_tree(source, check)?;
-                total.n_bytes += size.n_bytes;
-                total.n_files += size.n_files;
-            }
-            self.disk.check(total, DiskSpace::default())?;
-        }
-
         let mut snapshots = Vec::new();
         for (source, new) in sources.iter().zip(directories) {
             let copies = StagingDirectory::create(new.join("copies"), &self.disk, StagingLimit::Lasting)?;

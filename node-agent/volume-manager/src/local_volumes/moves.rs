@@ -1,9 +1,6 @@
 //! The directories of volumes that come from another node or have gone to one.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::PathBuf};
 
 use copepod_api::volume_copies::{CopyMarker, CopyRole, CopySuccessor};
 use copepod_archive::ProgressCheck;
@@ -43,21 +40,14 @@ impl LocalVolumes {
                 marker.role = if marker.successor.is_some() { CopyRole::Abandoned } else { CopyRole::Moved };
             })?;
         }
-        self.create_all(names, &[], fill)
-    }
-
-    fn create_all(
-        &self,
-        names: &[&str],
-        created: &[PathBuf],
-        fill: &mut dyn FnMut(&[PathBuf]) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let Some((name, rest)) = names.split_first() else { return fill(created) };
-        self.create_with(name, true, |new: &Path| {
-            self.create_all(rest, &[created, &[new.to_owned()]].concat(), fill)?;
-            let marker = CopyMarker { role: CopyRole::Arriving, ..CopyMarker::default() };
-            let record = CopyRecord { handle: (*name).to_owned(), marker, ..CopyRecord::default() };
-            CopyPlace::Live((*name).to_owned()).write(&self.dir, new, record)
+        self.create_all_with(names, true, |directories| {
+            fill(directories)?;
+            for (name, new) in names.iter().zip(directories) {
+                let marker = CopyMarker { role: CopyRole::Arriving, ..CopyMarker::default() };
+                let record = CopyRecord { handle: (*name).to_owned(), marker, ..CopyRecord::default() };
+                CopyPlace::Live((*name).to_owned()).write(&self.dir, new, record)?;
+            }
+            Ok(())
         })
     }
 

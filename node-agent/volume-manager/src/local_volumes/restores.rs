@@ -132,7 +132,7 @@ impl LocalVolumes {
         let covers_until = Some(self.covers_until(name, &marker));
         let kept = format!("replaced-{name}");
         self.delete(&kept)?;
-        self.copy(&[(name, &kept)], true, &Vec::new, &|| Ok(()))
+        self.copy(&[(name, &kept)], true, false, &Vec::new, &|| Ok(()))
             .map_err(copepod_archive::about("failed to keep a copy of its present files"))?;
         let _busy = self.occupy(&[&kept]);
         self.set_aside(&kept, |record| {

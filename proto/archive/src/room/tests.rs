@@ -177,3 +177,13 @@ fn a_restore_whose_sender_is_silent_frees_its_files() {
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     assert_eq!(small.available(), 23 * MIB + MIB / 2);
 }
+
+#[test]
+fn a_copy_for_a_preview_stops_at_the_reclaim_mark() {
+    let policy = DiskPolicy::default();
+    let disk = DiskReading { capacity: 100 * MIB, available: 30 * MIB, ..DiskReading::default() };
+    check(Some(policy), disk, DiskSpace { n_bytes: 21 * MIB, n_files: 0 }, NOTHING).unwrap();
+
+    check_without_reclaim(policy, disk, 20 * MIB).unwrap();
+    assert_eq!(check_without_reclaim(policy, disk, 21 * MIB).unwrap_err().kind(), io::ErrorKind::StorageFull);
+}

@@ -28,7 +28,7 @@ use crate::{
     output::plain,
 };
 
-/// How long the cluster gets to begin a copy. A PVC that is older than its namesake in the parent never becomes one.
+/// How long the cluster gets to begin a copy. It begins none if the parent's PVC has gone since the preview was opened.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns when the copies among the manifests are complete. The new ones are added to `files.created`.

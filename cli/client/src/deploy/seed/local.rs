@@ -124,12 +124,6 @@ pub struct LocalTree {
 }
 
 impl LocalTree {
-    /// Leaves out everything but the files that Git tracks, and among those, any database.
-    pub fn keep_code(&mut self) {
-        self.entries.retain(|entry| entry.is_tracked && !entry.is_database);
-        self.unreadable_ignored.clear();
-    }
-
     /// `destination` identifies the cluster and the PVC.
     pub fn read(seed: &ComposeSeed, destination: &str, deployer: &Deployer) -> CliResult<LocalTree> {
         let top = os::canonical(&seed.directory).unwrap_or_else(|_| seed.directory.clone());
@@ -157,10 +151,13 @@ impl LocalTree {
         let named = Vec::from_iter(seed.sub_paths.iter().map(|path| top.join(path)));
         tree.left_out = checkout.left_out(&top, &named).context(top.display())?;
         // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
-        if !seed.is_new && seed.kind == SeedKind::Writable && is_in_git {
+        if !seed.is_new && !seed.is_copied && seed.kind == SeedKind::Writable && is_in_git {
             tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
         }
         tree.visit(&checkout, &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;
+        if seed.is_overlay {
+            tree.leave_out_databases();
+        }
         if let Some(tracked) = &seed.tracked {
             tree.take_released_content(&tracked.files);
         }
@@ -201,6 +198,11 @@ impl LocalTree {
 
         os::create_directory(&path.with_file_name(""), 0o700).context(path.display())?;
         os::write_private(path, &serde_json::to_vec(&index).context(path.display())?)
+    }
+
+    /// Keeps local databases from replacing those of a preview's parent.
+    fn leave_out_databases(&mut self) {
+        self.entries.retain(|entry| !entry.is_database);
     }
 
     /// Gives tracked files the content that the release has. On Windows, their line endings differ from it.
@@ -398,6 +400,20 @@ mod tests {
             let counts = (tree.unreadable_ignored.len(), tree.unreadable.len());
             assert_eq!(counts, if is_ignored { (1, 0) } else { (0, 1) }, "{name}");
         }
+    }
+
+    #[test]
+    fn an_overlay_has_untracked_files_but_no_databases() {
+        let top = tempfile::tempdir().unwrap();
+        fs::create_dir(top.path().join("pg")).unwrap();
+        for name in ["built.js", "pg/PG_VERSION", "app-wal"] {
+            fs::write(top.path().join(name), "text").unwrap();
+        }
+
+        let directory = top.path().to_owned();
+        let seed = ComposeSeed { directory, is_new: true, is_overlay: true, ..ComposeSeed::default() };
+        let tree = LocalTree::read(&seed, "test", &Deployer::default()).unwrap();
+        assert_eq!(Vec::from_iter(tree.entries.iter().map(|it| String::from_utf8_lossy(&it.path))), ["built.js"]);
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl SeedTransfer<'_> {
     }
 
     fn removed_files(&self) -> Vec<String> {
-        self.tracked.removed().filter(|_| !self.is_exact()).map(plain).collect()
+        self.tracked.removed().filter(|_| self.needs_check()).map(plain).collect()
     }
 
     fn summary(&self, files: &[&LocalEntry]) -> Option<String> {

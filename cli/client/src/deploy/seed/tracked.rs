@@ -59,6 +59,15 @@ impl TrackedUpdate {
         TrackedUpdate { applied: seed.files.0.iter().map(|file| file.path.clone()).collect(), ..Default::default() }
     }
 
+    /// Returns the update of a copy from a preview's parent, whose versions are `known`. All files are sent, so it only
+    /// removes those that the checkout no longer has.
+    pub fn overlay(seed: &TrackedSeed, entries: &[LocalEntry], known: FileVersions) -> TrackedUpdate {
+        let seed = TrackedSeed { released: None, ..seed.clone() };
+        let mut update = TrackedUpdate::of(&seed, entries, &SentRecord::default(), known);
+        update.changes.retain(|change| change.entry.is_none());
+        update
+    }
+
     pub fn of(seed: &TrackedSeed, entries: &[LocalEntry], record: &SentRecord, known: FileVersions) -> TrackedUpdate {
         let files = entries.iter().filter(|entry| entry.kind != SentKind::Directory);
         let local: BTreeMap<&[u8], &LocalEntry> = files.map(|entry| (&entry.path[..], entry)).collect();
@@ -276,6 +285,24 @@ mod tests {
             known.applied.insert(path.to_owned());
         }
         TrackedUpdate::of(&seed, &words(local).map(entry).collect::<Vec<_>>(), &record, known)
+    }
+
+    #[test]
+    fn an_overlay_removes_the_files_of_the_parent_that_the_checkout_has_deleted() {
+        let seed = TrackedSeed { files: files("a=v2 renamed=v1"), is_delivered: true, ..TrackedSeed::default() };
+        let applied = ["a", "old"].map(str::to_owned).into();
+        let of_parent = FileVersions { applied, kept: ["old".to_owned()].into(), ..FileVersions::default() };
+
+        let mut update = TrackedUpdate::overlay(&seed, &[], of_parent);
+        assert_eq!(Vec::from_iter(update.inspected()), ["old"]);
+        update.compare(&[("old".to_owned(), FileReply::Found { digest: digest("edited"), mode: 0o644 })].into());
+
+        let next = update.versions().unwrap();
+        assert_eq!(next.changed, [("old".to_owned(), vec![FileVersion::from(digest("edited"))])]);
+        assert!(next.kept.is_empty());
+
+        // An interrupted apply is repeated with the stored versions.
+        assert_eq!(TrackedUpdate::overlay(&seed, &[], next.clone()).versions(), Some(next));
     }
 
     #[test]

@@ -67,10 +67,7 @@ impl<'a> SeedTransfer<'a> {
         let (owned, deployer) = (seed.clone(), deployer.clone());
         let reading =
             copepod_base::task::blocking("local files", move || LocalTree::read(&owned, &destination, &deployer));
-        let mut tree = with_progress(|| format!("reading {shown}"), reading).await.context(&shown)??;
-        if seed.is_overlay {
-            tree.keep_code();
-        }
+        let tree = with_progress(|| format!("reading {shown}"), reading).await.context(&shown)??;
 
         let mut record = SentRecord::default();
         if seed.is_new {
@@ -132,13 +129,13 @@ impl<'a> SeedTransfer<'a> {
         let has_user = self.seed.has_user || owner.is_some_and(|user| user != 0 && Some(user) != os::user_id());
         let needs_owner = self.seed.is_new && !self.seed.is_overlay && has_user;
         let has_uploads = self.needs_check() && self.tracked.changes.iter().any(|change| change.is_uploaded);
-        let has_changes = !self.changed.is_empty() || self.n_removed > 0;
+        let has_changes = !self.changed.is_empty() || self.n_removed > 0 || self.seed.is_overlay && self.needs_check();
         needs_owner || has_uploads || has_changes || self.unreadable_to_send().is_some()
     }
 
     /// Returns whether the release changes files that a container may have changed too.
     pub fn needs_check(&self) -> bool {
-        !self.is_exact() && !self.tracked.changes.is_empty()
+        (!self.is_exact() || self.seed.is_overlay) && !self.tracked.changes.is_empty()
     }
 
     /// Returns a hazard if the release would replace or remove what a container has written.
@@ -147,7 +144,8 @@ impl<'a> SeedTransfer<'a> {
         let found = self.inspect(pod, paths.iter().map(String::as_bytes)).await?;
         let conflicts = self.tracked.compare(&paths.into_iter().zip(found).collect());
         self.tracked.checked = self.seed.tracked.as_ref().map(|seed| seed.files.digest_below(""));
-        if conflicts.is_empty() {
+        // What the parent's containers have written stays in the parent.
+        if conflicts.is_empty() || self.seed.is_overlay {
             return Ok(None);
         }
 
@@ -311,13 +309,17 @@ impl<'a> SeedTransfer<'a> {
     async fn compare_tracked(&mut self) -> CliResult<BTreeSet<u64>> {
         let Some(seed) = &self.seed.tracked else { return Ok(BTreeSet::new()) };
         // Without any record, a file that differs may have changed on either side.
-        if self.seed.is_new || seed.released.is_none() && !self.record.is_stored() {
+        if !self.seed.is_overlay && (self.seed.is_new || seed.released.is_none() && !self.record.is_stored()) {
             self.tracked = TrackedUpdate::first(seed);
             return Ok(BTreeSet::new());
         }
 
         let known = record::read_versions(&self.secrets, &self.seed.claim).await?;
-        self.tracked = TrackedUpdate::of(seed, &self.tree.entries, &self.record, known);
+        self.tracked = if self.seed.is_overlay {
+            TrackedUpdate::overlay(seed, &self.tree.entries, known)
+        } else {
+            TrackedUpdate::of(seed, &self.tree.entries, &self.record, known)
+        };
 
         let removed: Vec<&str> = self.tracked.removed().collect();
         if !removed.is_empty() && self.seed.file_name.is_none() {
@@ -429,6 +431,12 @@ impl<'a> SeedTransfer<'a> {
 
         pod.exchange(&self.seed.claim, writes, &mut replies).await?;
         if replies.contains(&FileReply::Conflict) {
+            if self.seed.is_overlay {
+                return Err(CliError::new("the parent's volume has a file in place of a directory, or the reverse")
+                    .hint(
+                        "use another name for the new file or directory, or deploy this change to the parent first",
+                    ));
+            }
             return Err(CliError::new("another pod writes to the volume"));
         }
         Ok(())

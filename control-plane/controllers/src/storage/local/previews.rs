@@ -10,7 +10,7 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes::{COPY_ERROR_ANNOTATION, PV_PROTECTION_FINALIZER},
-    resource::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
+    resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
 };
 use copepod_store::{
     View, WatchEvent,
@@ -33,29 +33,37 @@ pub fn wakes(view: &View, event: &WatchEvent) -> Vec<Key> {
         }
         _ => None,
     };
-    let Some(source) = source.filter(|source| preview_domain(view, source.namespace()).is_some()) else {
+    let Some(changed) = source else { return Vec::new() };
+    if view.preview(changed.namespace()).is_some() {
+        return unbound_claims(view, changed.namespace()).map(|claim| claim.key().clone()).collect();
+    }
+    if preview_domain(view, changed.namespace()).is_none() {
         return Vec::new();
-    };
+    }
 
-    let names = view.objects(&NAMESPACES, None).map(|namespace| namespace.key.name());
-    let previews = names.filter(|name| view.preview(name).is_some_and(|mark| mark.parent == source.namespace()));
-    previews.map(|preview| Key::new(PERSISTENT_VOLUME_CLAIMS, preview, source.name())).collect()
+    let previews = view.previews().filter(|(_, mark)| mark.parent == changed.namespace());
+    previews.map(|(preview, _)| Key::new(PERSISTENT_VOLUME_CLAIMS, preview.name(), changed.name())).collect()
 }
 
 /// Returns what an unbound claim waits for. It is `None` if the claim is no such copy, or if its volume is filled.
 pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<CloneProgress> {
     let key = claim.key();
     view.preview(key.namespace())?;
-    let data = data_to_copy(view, key.namespace(), key.name());
+    let copying = || CloneProgress::Copying("copying the data of the preview's parent".to_owned());
 
     let Some(volume) = view.get::<PersistentVolume>("", &volume_name(claim.uid())) else {
-        if let ParentData::Unavailable(why) = data? {
+        if let ParentData::Unavailable(why) = data_to_copy(view, key.namespace(), key.name())? {
             return Some(failed(&why));
         }
         if copy_volume(view, claim).is_none() {
             return Some(failed("its StorageClass does not exist"));
         }
-        let claims = view.list::<PersistentVolumeClaim>(Some(key.namespace()));
+
+        // Another copy is about to begin again too, and has to share the pause.
+        if unbound_claims(view, key.namespace()).any(|other| has_obsolete_volume(view, &other)) {
+            return Some(copying());
+        }
+        let claims = unbound_claims(view, key.namespace());
         return Some(CloneProgress::Write(claims.filter_map(|claim| copy_volume(view, &claim)).collect()));
     };
 
@@ -65,35 +73,58 @@ pub fn progress(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Opti
         return Some(CloneProgress::Write(vec![release]));
     }
 
-    let source = volume.meta().annotations.get(SOURCE_ANNOTATION)?;
-    let is_current = match &data {
-        Some(ParentData::Directory { node, handle }) => {
-            handle == source && CloneSource::of(&volume).is_some_and(|own| own.node == *node)
-        }
-        // The claim may be a clone within the preview.
-        None if claim.spec.as_ref().is_some_and(|spec| spec.data_source_ref.is_some()) => return None,
-        _ => false,
-    };
+    volume.meta().annotations.get(SOURCE_ANNOTATION)?;
+    if is_clone_within_preview(view, claim) {
+        return None;
+    }
+    if volume.meta().is_terminating() {
+        return Some(copying());
+    }
 
     // The parent's volume has moved or gone, so the copy begins again.
-    if !is_current && !volume.meta().is_terminating() {
+    if has_obsolete_volume(view, claim) {
         let deletion = requests::delete(&user(), volume.object(), DeleteOptions::default());
         return Some(CloneProgress::Write(vec![deletion]));
     }
-    Some(match volume.meta().annotations.get(COPY_ERROR_ANNOTATION) {
-        Some(why) if !volume.meta().is_terminating() => failed(why),
-        _ => CloneProgress::Copying("copying the data of the preview's parent".to_owned()),
+    Some(volume.meta().annotations.get(COPY_ERROR_ANNOTATION).map_or_else(copying, failed))
+}
+
+fn unbound_claims<'v>(
+    view: &'v View,
+    namespace: &'v str,
+) -> impl Iterator<Item = TypedObject<PersistentVolumeClaim>> + 'v {
+    view.list::<PersistentVolumeClaim>(Some(namespace)).filter(|claim| {
+        let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref());
+        volume.is_none_or(String::is_empty) && !claim.meta().is_terminating()
     })
+}
+
+fn is_clone_within_preview(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> bool {
+    claim.spec.as_ref().is_some_and(|spec| spec.data_source_ref.is_some())
+        && data_to_copy(view, claim.key().namespace(), claim.key().name()).is_none()
+}
+
+/// Returns whether the unfilled volume of a claim is being deleted, or has to be because its source has moved or gone.
+fn has_obsolete_volume(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> bool {
+    let Some(volume) = view.get::<PersistentVolume>("", &volume_name(claim.uid())) else { return false };
+    let Some(source) = volume.meta().annotations.get(SOURCE_ANNOTATION) else { return false };
+    if is_clone_within_preview(view, claim) {
+        return false;
+    }
+
+    let copied =
+        CloneSource::of(&volume).map(|own| ParentData::Directory { node: own.node, handle: source.to_owned() });
+    volume.meta().is_terminating() || copied != data_to_copy(view, claim.key().namespace(), claim.key().name())
 }
 
 fn failed(why: &str) -> CloneProgress {
     CloneProgress::Failed(format!("failed to copy the data of the preview's parent: {why}"))
 }
 
-/// Returns the request that creates the volume of a claim, if it needs one for a copy.
+/// Returns the request that creates the volume of an unbound claim, if it needs one for a copy.
 fn copy_volume(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Option<Request> {
-    let spec = claim.spec.as_ref().filter(|spec| spec.volume_name.as_ref().is_none_or(String::is_empty))?;
-    if claim.meta().is_terminating() || view.get::<PersistentVolume>("", &volume_name(claim.uid())).is_some() {
+    let spec = claim.spec.as_ref()?;
+    if view.get::<PersistentVolume>("", &volume_name(claim.uid())).is_some() {
         return None;
     }
 
@@ -109,7 +140,7 @@ fn copy_volume(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Optio
 mod tests {
     use copepod_api::{
         persistent_volumes::{DISPOSABLE_ANNOTATION, LOCAL_PROVISIONER, affinity_to},
-        previews::{CopyState, DOMAIN_ANNOTATION, PARENT_LABEL},
+        previews::{DOMAIN_ANNOTATION, PARENT_LABEL, CopyState},
     };
     use serde_json::json;
 
@@ -192,8 +223,18 @@ mod tests {
 
         finish_copies(&mut world, Some("the disk is full"));
         let failed = CopyState::of(&reconcile(&mut world, "db"));
-        assert!(matches!(&failed, Some(CopyState::Failed(why)) if why.ends_with("the disk is full")), "{failed:?}");
+        assert!(
+            matches!(&failed, Some(CopyState::Failed(why)) if why.ends_with("the disk is full")),
+            "{failed:?}"
+        );
         assert!(world.view.bound_volume(PREVIEW, "db").is_none());
+
+        assert!(groups(&world).is_empty(), "the parent is not paused again");
+        let volume = format!("persistentvolumes {}", volume_name(reconcile(&mut world, "db").uid()));
+        world.edit(&volume, |it| {
+            it["metadata"]["annotations"].as_object_mut().unwrap().remove(COPY_ERROR_ANNOTATION);
+        });
+        assert_eq!(groups(&world), ["n1: db"]);
 
         finish_copies(&mut world, None);
         let claim = reconcile(&mut world, "db");
@@ -207,22 +248,34 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_follows_a_source_that_has_moved() {
-        let mut world = world(&["db"]);
-        let claim = reconcile(&mut world, "db");
-        assert!(!LocalTask::all(&world.view)[0].holds("db"));
+    fn copies_follow_their_moved_sources_together() {
+        let mut world = world(&["db", "files"]);
+        let claims = ["db", "files"].map(|name| reconcile(&mut world, name));
+        let [db, files] = claims.each_ref().map(|claim| format!("persistentvolumes {}", volume_name(claim.uid())));
+        assert!(LocalTask::all(&world.view).iter().all(|task| !task.holds("db")));
 
-        let woken = world
-            .woken(&CONTROLLER, "persistentvolumes db", |it| it["spec"]["nodeAffinity"] = json!(affinity_to("n2")));
-        assert!(woken.contains(claim.key()));
+        for claim in &claims {
+            let source = format!("persistentvolumes {}", claim.key().name());
+            let woken = world.woken(&CONTROLLER, &source, |it| it["spec"]["nodeAffinity"] = json!(affinity_to("n2")));
+            assert!(woken.contains(claim.key()));
+        }
+
+        // The first volume is gone while the second one is outdated, and then while that is being deleted.
+        reconcile(&mut world, "db");
+        world.edit(&db, |it| it["metadata"]["finalizers"] = json!([PV_PROTECTION_FINALIZER]));
+        reconcile(&mut world, "db");
+        reconcile(&mut world, "db");
+        assert_eq!(groups(&world), ["n1: files"]);
+        reconcile(&mut world, "files");
         reconcile(&mut world, "db");
         assert!(groups(&world).is_empty());
 
-        let volume = format!("persistentvolumes {}", volume_name(claim.uid()));
-        world.edit(&volume, |it| it["metadata"]["finalizers"] = json!([PV_PROTECTION_FINALIZER]));
+        let woken =
+            world.woken(&CONTROLLER, &files, |it| it["metadata"]["finalizers"] = json!([PV_PROTECTION_FINALIZER]));
+        assert!(woken.contains(claims[0].key()));
+        reconcile(&mut world, "files");
         reconcile(&mut world, "db");
-        reconcile(&mut world, "db");
-        assert_eq!(groups(&world), ["n2: db"]);
+        assert_eq!(groups(&world), ["n2: db files"]);
     }
 
     #[test]

@@ -3,55 +3,25 @@
 //! A nominal size, which nobody chose, is not enforced. The volume gets its limit when somebody chooses a size.
 
 use copepod_api::{
-    Key, Object, Plan, Resource, Timestamp,
-    json::{at, list_at, text_at},
+    Key, Plan, Timestamp,
     k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim},
-    persistent_volumes::{self, LIMITED_ANNOTATION, NOMINAL_SIZE_LABEL, QUOTAS_ANNOTATION},
-    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, RESOURCE_QUOTAS},
+    persistent_volumes::{self, LIMITED_ANNOTATION, QUOTAS_ANNOTATION},
+    resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES},
     time,
 };
-use copepod_store::{View, WatchEvent};
+use copepod_store::{
+    View, WatchEvent,
+    size_limits::{DEFERRED, has_quotas, is_nominal},
+};
 use serde_json::json;
 
-use super::{has_quotas, user};
+use super::user;
 use crate::{Controller, requests};
 
 pub const CONTROLLER: Controller =
     Controller { name: "local-size-controller", wakes, all, reconcile, refused: crate::NO_REFUSAL_REPORT };
 
 const CONDITION: &str = "SizeEnforced";
-
-/// The value of `LIMITED_ANNOTATION` while the claim's size is nominal.
-const DEFERRED: &str = "deferred";
-
-/// Returns the `LIMITED_ANNOTATION` of a new volume on a node with project quotas.
-pub(super) fn initial_limit(view: &View, claim: &Object, class: &Object) -> Option<&'static str> {
-    match text_at(class.value(), "parameters.enforceSize") {
-        "false" => None,
-        "true" => Some("true"),
-        _ if is_nominal(claim) == Some(true) && !has_storage_quota(view, claim.key.namespace()) => Some(DEFERRED),
-        _ => Some("true"),
-    }
-}
-
-/// Returns whether a claim still requests its nominal size, or `None` if it records none. Losing the record must not
-/// limit a volume that has outgrown the size.
-fn is_nominal(claim: &Object) -> Option<bool> {
-    let nominal = claim.meta.labels.get(NOMINAL_SIZE_LABEL)?;
-    Some(nominal == text_at(claim.value(), "spec.resources.requests.storage"))
-}
-
-/// Returns whether an administrator limits the storage of a namespace, which a nominal size must not bypass.
-fn has_storage_quota(view: &View, namespace: &str) -> bool {
-    let has_quota = view.objects(&RESOURCE_QUOTAS, Some(namespace)).any(|quota| {
-        let limits = at(quota.value(), "spec.hard").as_object();
-        limits.is_some_and(|limits| limits.keys().any(|name| name.ends_with("requests.storage")))
-    });
-    let has_range = view.objects(&Resource::new("", "limitranges"), Some(namespace)).any(|range| {
-        list_at(range.value(), "spec.limits").iter().any(|limit| limit["type"] == "PersistentVolumeClaim")
-    });
-    has_quota || has_range
-}
 
 fn all(view: &View) -> Vec<Key> {
     view.keys(&PERSISTENT_VOLUME_CLAIMS)
@@ -81,7 +51,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
 
     let limit = volume.meta().annotations.get(LIMITED_ANNOTATION);
     if limit == Some(DEFERRED)
-        && is_nominal(claim.object()) == Some(false)
+        && is_nominal(claim.object().value()) == Some(false)
         && volume.spec.as_ref().map(persistent_volumes::size) >= Some(persistent_volumes::requested_size(&claim))
     {
         let patch = json!({"metadata": {"annotations": {LIMITED_ANNOTATION: "true"}}});

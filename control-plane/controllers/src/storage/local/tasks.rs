@@ -48,9 +48,14 @@ impl LocalTask {
     }
 
     /// Returns the tasks in the groups that a node does at one moment. Only a preview's copies share a group.
+    ///
+    /// Each attempt may pause the parent, so a preview's failed copy is left out until a renewal removes its error.
     pub fn groups(view: &View) -> Vec<Vec<LocalTask>> {
         let mut groups: Vec<Vec<LocalTask>> = Vec::new();
         for task in LocalTask::all(view) {
+            if task.is_of_parent() && task.object.meta.annotations.contains_key(COPY_ERROR_ANNOTATION) {
+                continue;
+            }
             match groups.iter_mut().find(|group| group[0].is_copied_with(&task)) {
                 Some(group) => group.push(task),
                 None => groups.push(vec![task]),
@@ -71,7 +76,8 @@ impl LocalTask {
         self.source.as_deref() == Some(handle) && !self.is_of_parent()
     }
 
-    fn is_of_parent(&self) -> bool {
+    /// Returns whether this copies a volume of a parent into its preview.
+    pub fn is_of_parent(&self) -> bool {
         self.object.meta.annotations.contains_key(DISPOSABLE_ANNOTATION)
             && self.claim.as_ref().is_some_and(|source| source.namespace() != self.namespace())
     }
