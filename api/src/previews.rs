@@ -96,26 +96,26 @@ pub struct OpenedPreview {
 
 /// Why a PVC of a preview does not have the parent's data yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CopyState {
+pub enum PreviewCopyState {
     Running,
-    /// The last attempt has failed for this reason. The cluster tries again.
+    /// The copy has failed for this reason. The next `PreviewRequest` starts it again.
     Failed(String),
 }
 
-impl CopyState {
+impl PreviewCopyState {
     /// Returns `None` for a PVC that is bound, and for one that is no copy.
-    pub fn of(claim: &PersistentVolumeClaim) -> Option<CopyState> {
+    pub fn of(claim: &PersistentVolumeClaim) -> Option<PreviewCopyState> {
         let condition = claim.status.as_ref()?.conditions.as_ref()?.iter().find(|it| it.type_ == COPY_CONDITION)?;
         if condition.status == "True" {
-            return Some(CopyState::Running);
+            return Some(PreviewCopyState::Running);
         }
-        Some(CopyState::Failed(condition.message.clone().unwrap_or_default()))
+        Some(PreviewCopyState::Failed(condition.message.clone().unwrap_or_default()))
     }
 
     pub fn condition(&self) -> PersistentVolumeClaimCondition {
         let (status, message) = match self {
-            CopyState::Running => ("True", None),
-            CopyState::Failed(why) => ("False", Some(why.clone())),
+            PreviewCopyState::Running => ("True", None),
+            PreviewCopyState::Failed(why) => ("False", Some(why.clone())),
         };
         let type_ = COPY_CONDITION.to_owned();
         PersistentVolumeClaimCondition { type_, status: status.to_owned(), message, ..Default::default() }

@@ -22,7 +22,7 @@ use crate::{
     json::list_at,
     persistent_volumes::{self, STORAGE_PROVISIONER_ANNOTATIONS},
     pod::status,
-    previews::CopyState,
+    previews::PreviewCopyState,
     resource::{
         CONTROLLER_REVISIONS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, PODS, REPLICA_SETS,
         STATEFUL_SETS,
@@ -157,7 +157,7 @@ pub fn judge(objects: &dyn WorkloadObjects, key: &Key, now: Timestamp) -> Option
         let Some(delay) = PodDelay::of(&pod).filter(|_| !object.facts().has_ended()) else { continue };
         let crashing = crashing_container(&pod);
         let copy = awaited_copy(objects, key.namespace(), &pod);
-        if let Some((claim, CopyState::Failed(why))) = &copy {
+        if let Some((claim, PreviewCopyState::Failed(why))) = &copy {
             return Some(WorkloadVerdict::new(key, RolloutOutlook::Hopeless, format!("PVC {claim}: {why}")));
         }
 
@@ -269,12 +269,12 @@ fn owned<'a>(objects: &'a dyn WorkloadObjects, owner: &Object, resource: &Resour
 }
 
 /// Returns a PVC of a preview's pod that does not have the parent's data yet. A failed copy comes first.
-fn awaited_copy(objects: &dyn WorkloadObjects, namespace: &str, pod: &Pod) -> Option<(String, CopyState)> {
+fn awaited_copy(objects: &dyn WorkloadObjects, namespace: &str, pod: &Pod) -> Option<(String, PreviewCopyState)> {
     let copies = persistent_volumes::claims(pod).filter_map(|(_, name, _)| {
         let claim = objects.find(&Key::new(PERSISTENT_VOLUME_CLAIMS, namespace, name.as_str()))?;
-        Some((name, CopyState::of(claim.typed().ok()?)?))
+        Some((name, PreviewCopyState::of(claim.typed().ok()?)?))
     });
-    copies.min_by_key(|(_, state)| *state == CopyState::Running)
+    copies.min_by_key(|(_, state)| *state == PreviewCopyState::Running)
 }
 
 /// Returns whether a pod that looks stuck only waits for a node, a volume, or the end of another pod.

@@ -79,7 +79,7 @@ impl ParentData {
 mod tests {
     use copepod_api::{
         EncodedObject, Revision, Timestamp,
-        previews::CopyState,
+        previews::PreviewCopyState,
         resource::PODS,
         rollouts::{verdict::RolloutOutlook, workloads::judge},
     };
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn an_apply_waits_for_a_copy_and_fails_with_it() {
         let key = Key::new(PODS, "preview", "db");
-        let verdict = |state: CopyState| {
+        let verdict = |state: PreviewCopyState| {
             let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
             let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable"});
             let pod = json!({
@@ -109,8 +109,8 @@ mod tests {
             judge(&view, &key, view.at()).unwrap()
         };
 
-        assert_eq!(verdict(CopyState::Running).outlook, RolloutOutlook::Waits);
-        let failed = verdict(CopyState::Failed("the disk is full".to_owned()));
+        assert_eq!(verdict(PreviewCopyState::Running).outlook, RolloutOutlook::Waits);
+        let failed = verdict(PreviewCopyState::Failed("the disk is full".to_owned()));
         assert!(failed.has_failed() && failed.reason == "PVC data: the disk is full", "{failed}");
     }
 }

@@ -15,7 +15,7 @@ use copepod_api::{
         storage::v1::StorageClass,
     },
     persistent_volumes,
-    previews::CopyState,
+    previews::PreviewCopyState,
     resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES},
 };
 use copepod_store::{View, WatchEvent, WatchEventKind};
@@ -114,8 +114,8 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
     let mut progress = || {
         let of_parent = local::previews::progress(view, &claim);
         copy = of_parent.as_ref().map(|progress| match progress {
-            CloneProgress::Failed(why) => CopyState::Failed(why.clone()),
-            _ => CopyState::Running,
+            CloneProgress::Failed(why) => PreviewCopyState::Failed(why.clone()),
+            _ => PreviewCopyState::Running,
         });
         of_parent.or_else(|| clones::progress(view, &claim))
     };
@@ -155,7 +155,7 @@ fn reconcile(view: &View, key: &Key, now: Timestamp) -> Plan {
                 phase: Some(phase.to_owned()),
                 ..claim.status.clone().unwrap_or_default()
             };
-            if CopyState::of(&claim) != copy {
+            if PreviewCopyState::of(&claim) != copy {
                 status.conditions = copy.map(|state| vec![state.condition()]);
             }
             if claim.status.as_ref() != Some(&status) {
@@ -239,7 +239,7 @@ fn bound(user: &User, claim: &TypedObject<PersistentVolumeClaim>, volume: &str, 
     let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}, "spec": {"volumeName": volume}});
     let named = requests::patch(user, claim.object(), patch);
     let mut status = json!({"phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"]});
-    if CopyState::of(claim).is_some() {
+    if PreviewCopyState::of(claim).is_some() {
         set_field(&mut status, ["conditions"], Value::Null);
     }
     if let Some(class) = spec.get("volumeAttributesClassName") {

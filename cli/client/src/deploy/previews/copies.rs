@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use copepod_api::{
     json::{has, set_field, text_at},
-    previews::CopyState,
+    previews::PreviewCopyState,
     transactions::{ApplyRequest, TxnAction, TxnObject},
 };
 use copepod_compose::SEEDING_ANNOTATION;
@@ -85,13 +85,13 @@ async fn await_data(client: &Client, namespace: &str, mut awaited: BTreeSet<&str
 
         for name in awaited.clone() {
             let claim = claims.objects().find(|claim| name_of(claim) == name);
-            let state = claim.map(typed::<PersistentVolumeClaim>).transpose()?.as_ref().and_then(CopyState::of);
+            let state = claim.map(typed::<PersistentVolumeClaim>).transpose()?.as_ref().and_then(PreviewCopyState::of);
             match state {
                 _ if claim.is_some_and(is_bound) => {
                     println!("copied the volume {name} into the preview");
                     awaited.remove(name);
                 }
-                Some(CopyState::Failed(why)) => {
+                Some(PreviewCopyState::Failed(why)) => {
                     let error = CliError::new(format!("failed to copy the volume {name}: {}", plain(&why)));
                     return Err(error.hint("no service was started on it; fix the cause, and apply again"));
                 }

@@ -140,7 +140,7 @@ fn copy_volume(view: &View, claim: &TypedObject<PersistentVolumeClaim>) -> Optio
 mod tests {
     use copepod_api::{
         persistent_volumes::{DISPOSABLE_ANNOTATION, LOCAL_PROVISIONER, affinity_to},
-        previews::{DOMAIN_ANNOTATION, PARENT_LABEL, CopyState},
+        previews::{DOMAIN_ANNOTATION, PARENT_LABEL, PreviewCopyState},
     };
     use serde_json::json;
 
@@ -212,19 +212,19 @@ mod tests {
         let mut world = world(&["db", "files", "far", "new"]);
         reconcile(&mut world, "db");
         assert_eq!(groups(&world), ["n1: db files", "n2: far"]);
-        assert_eq!(CopyState::of(&reconcile(&mut world, "new")), None);
+        assert_eq!(PreviewCopyState::of(&reconcile(&mut world, "new")), None);
     }
 
     #[test]
     fn a_claim_is_bound_only_after_its_copy_and_leaves_nothing() {
         let mut world = world(&["db"]);
         reconcile(&mut world, "db");
-        assert_eq!(CopyState::of(&reconcile(&mut world, "db")), Some(CopyState::Running));
+        assert_eq!(PreviewCopyState::of(&reconcile(&mut world, "db")), Some(PreviewCopyState::Running));
 
         finish_copies(&mut world, Some("the disk is full"));
-        let failed = CopyState::of(&reconcile(&mut world, "db"));
+        let failed = PreviewCopyState::of(&reconcile(&mut world, "db"));
         assert!(
-            matches!(&failed, Some(CopyState::Failed(why)) if why.ends_with("the disk is full")),
+            matches!(&failed, Some(PreviewCopyState::Failed(why)) if why.ends_with("the disk is full")),
             "{failed:?}"
         );
         assert!(world.view.bound_volume(PREVIEW, "db").is_none());
@@ -238,7 +238,7 @@ mod tests {
 
         finish_copies(&mut world, None);
         let claim = reconcile(&mut world, "db");
-        assert_eq!((CopyState::of(&claim), groups(&world)), (None, Vec::new()));
+        assert_eq!((PreviewCopyState::of(&claim), groups(&world)), (None, Vec::new()));
 
         let volume = world.view.bound_volume(PREVIEW, "db").unwrap();
         assert_ne!(CloneSource::of(&volume).unwrap().handle, "db");
@@ -282,7 +282,7 @@ mod tests {
     fn nothing_is_copied_without_the_consent_of_the_parent() {
         let mut world = world(&["db"]);
         world.edit("namespaces default", |it| it["metadata"]["annotations"] = json!({}));
-        assert!(matches!(CopyState::of(&reconcile(&mut world, "db")), Some(CopyState::Failed(_))));
+        assert!(matches!(PreviewCopyState::of(&reconcile(&mut world, "db")), Some(PreviewCopyState::Failed(_))));
         assert!(groups(&world).is_empty());
     }
 }
