@@ -347,6 +347,9 @@ fn judge(
     if let Some(why) = &capture.watch_failure {
         how += &format!(" (every file had to be checked: {why})");
     }
+    if let Some(detour) = &capture.detour {
+        how += &format!(". {detour}");
+    }
 
     match is_prepared {
         true => VolumeConsistency::new(ConsistencyLevel::Application, format!("pre hooks ran, and {how}")),

@@ -142,7 +142,7 @@ impl LocalVolumes {
         let reads = || snapshots.iter().map(TreeSnapshot::last_pass_reads);
         let n_bytes_read: u64 = reads().map(|reads| reads.n_bytes).sum();
         let detour = reads().find_map(LastPassReads::detour);
-        tracing::info!(?cgroups, ?pause, n_bytes_read, watch_failure, "paused pods to copy their volumes");
+        tracing::info!(?cgroups, ?pause, n_bytes_read, watch_failure, detour, "paused pods to copy their volumes");
         Ok(VolumeCapture { moment, pause: Some(pause), obstacle: None, watch_failure, detour, changes })
     }
 }

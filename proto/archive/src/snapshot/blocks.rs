@@ -254,6 +254,7 @@ impl BlockwiseFiles {
     ) -> io::Result<Vec<FileBlock>> {
         let mut blocks = Vec::new();
         forgo_read_ahead(file);
+        prefetch_pages(file, range.start..range.end.min(range.start + PREFETCH_BYTES));
         read_blocks(file, range.clone(), check, &mut |offset, bytes| {
             let ahead = offset + PREFETCH_BYTES;
             prefetch_pages(file, ahead..range.end.min(ahead + bytes.len() as u64));

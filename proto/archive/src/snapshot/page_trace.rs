@@ -7,8 +7,11 @@
 //! - A page becomes dirty by `write`, or through a mapping, which the write-back has protected again.
 //! - Whatever bypasses the cache must remove the stale page, such as `O_DIRECT` or a reflink. So does a lack of memory.
 //!
-//! The rule has three exceptions. Holes are not cached, so each pass compares them (`block_list.rs`). Truncating a file or
+//! The rule has exceptions. Holes are not cached, so each pass compares them (`block_list.rs`). Truncating a file or
 //! punching a hole can zero a part of a large folio silently, so such a file is read completely. DAX has no cache at all.
+//! A device can write to a pinned page of a mapping, which becomes dirty only afterwards. RDMA pins pages for long, so a
+//! machine with such a device has no trace. An `O_DIRECT` read into a mapping pins them briefly, and is missed if it
+//! overlaps a pass and the kernel has not yet marked them at the pause.
 //!
 //! Tracepoints are no stable interface. A trace therefore tests itself when it starts, and fails for good whenever an
 //! event may be missing. The snapshot then reads complete files.

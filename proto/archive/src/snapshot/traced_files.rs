@@ -71,6 +71,10 @@ impl TreeSnapshot {
             return Err(io::Error::other("the changed files do not fit in the node's available memory"));
         }
 
+        if std::fs::read_dir("/sys/class/infiniband").is_ok_and(|mut devices| devices.next().is_some()) {
+            return Err(io::Error::other("an RDMA device can write to files unnoticed"));
+        }
+
         let is_beside_tree = |probe: &File| probe.metadata().is_ok_and(|found| found.dev() == self.root_identity.0);
         let probe = self.places.iter().filter_map(|place| place.unnamed_file().ok()).find(is_beside_tree);
         let probe = probe.ok_or_else(|| io::Error::other("no file can be staged on the volume's file system"))?;

@@ -9,7 +9,11 @@ use std::{
     sync::{Mutex, atomic::AtomicBool},
 };
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::{
+    fcntl::{PosixFadviseAdvice, posix_fadvise},
+    sched::{CpuSet, sched_getcpu, sched_setaffinity},
+    unistd::Pid,
+};
 
 use super::{
     blocks::{bytes_sent, restore},
@@ -181,6 +185,9 @@ fn random_captures_equal_the_paused_files(kind: &str) {
     let volume = TracedVolume::new(&disk, first);
     let mut rounds = (0..20).map(|_| volume.round_with(|writer, _| writer.change(FileChange::MappedWrite)));
     assert!(rounds.any(|reads| (4096..TABLE_BYTES / 4).contains(&reads.n_bytes) && reads.detour().is_none()));
+
+    // A backup prefers a reflink where there is one.
+    assert_eq!(volume.plan_backup().0.trace.is_ok(), kind == "ext4");
 }
 
 #[test]
@@ -220,11 +227,16 @@ fn a_pause_reads_the_complete_file_on_any_doubt_and_says_why() {
 
     let overflow = |writer: &mut PageWriter, trace: &PageTrace| {
         trace.stall_during(|| {
+            // Each CPU has its own queue.
+            let mut one_cpu = CpuSet::new();
+            one_cpu.set(sched_getcpu().unwrap()).unwrap();
+            sched_setaffinity(Pid::from_raw(0), &one_cpu).unwrap();
+
             // Reading a hole caches a page without any I/O, and each eviction is an event.
             writer.file.set_len(2 * TABLE_BYTES).unwrap();
             posix_fadvise(&writer.file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM).unwrap();
             let mut pages = vec![0; 4 << 20];
-            for _ in 0..24 * std::thread::available_parallelism().unwrap().get() {
+            for _ in 0..48 {
                 writer.file.read_exact_at(&mut pages, TABLE_BYTES / 2 * 3).unwrap();
                 posix_fadvise(&writer.file, TABLE_BYTES as i64, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
             }
