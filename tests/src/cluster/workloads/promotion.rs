@@ -98,7 +98,7 @@ impl Team {
 }
 
 #[test]
-#[ignore = "needs root, cluster, buildah, kubectl"]
+#[ignore = "needs root, cluster, buildah, git, kubectl"]
 fn production_gets_the_tested_digest_and_rolls_back_without_staging() {
     let team = Team::new();
     for namespace in ["staging", "shop"] {
