@@ -1,33 +1,34 @@
 //! The registries from which a preview may pull.
 //!
-//! A node connects to the host in an image's name, outside the preview's boundary. So the host must be one that the
-//! parent uses, or a DNS name without a port that does not lead to this cluster. Nodes reach such a name only with HTTPS.
+//! A node connects to the host in an image's name, outside the preview's boundary. It also follows that host's
+//! redirects. So a pull request cannot choose the host: it must be a large public registry, or one that the parent uses.
 
 use copepod_api::{
-    ClusterNetwork,
     compose::pod_template,
     json::{find_text, list_at, map_at},
-    k8s_openapi::api::core::v1::{ConfigMap, Secret},
+    k8s_openapi::api::core::v1::Secret,
     previews::PreviewMark,
-    pushed_images::complete_name,
+    pushed_images::{PLACEHOLDER_REGISTRY, complete_name},
     registry_logins::{LOGIN_KEY, is_registry_login},
     resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, SECRETS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
 
-use crate::{index, previews::route_resources};
+const ALWAYS_ADMITTED: [&str; 4] = ["docker.io", "ghcr.io", "quay.io", PLACEHOLDER_REGISTRY];
 
 /// Checks that a node may connect to the registry of an image for a preview. The error says what to change.
 pub fn admit_image(view: &View, mark: PreviewMark<'_>, image: &str) -> Result<(), String> {
     let registry = registry_of(image);
-    if is_public(view, &registry) || runs_from(view, mark.parent, &registry) || has_login(view, mark.parent, &registry)
+    if ALWAYS_ADMITTED.contains(&registry.as_str())
+        || runs_from(view, mark.parent, &registry)
+        || has_login(view, mark.parent, &registry)
     {
         return Ok(());
     }
     Err(format!(
-        "a preview cannot pull {image}, because {registry} is not a public registry and the namespace {0} does not use \
-         it; choose another image, or allow it with `copepod image login {registry} -n {0}`",
+        "a preview cannot pull {image}, because the namespace {0} does not use {registry}; choose another image, \
+         or allow that registry with `copepod image login {registry} -n {0}`",
         mark.parent
     ))
 }
@@ -48,26 +49,6 @@ fn registry_of(image: &str) -> String {
 fn host_of(address: &str) -> String {
     let address = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://")).unwrap_or(address);
     address.split('/').next().unwrap_or_default().to_ascii_lowercase()
-}
-
-fn is_public(view: &View, registry: &str) -> bool {
-    let Some((_, top_level)) = registry.rsplit_once('.') else { return false };
-
-    // Resolvers read many spellings as an IPv4 address, but the last part of each begins with a digit.
-    let is_name = !registry.contains(':') && top_level.starts_with(|letter: char| letter.is_ascii_alphabetic());
-    let is_local = registry.split('.').any(|label| label == "localhost")
-        || top_level == "svc"
-        || registry.ends_with(&format!(".{}", cluster_domain(view)));
-
-    // The index writes a wildcard as `*` or `+`.
-    let serves = |host: String| host.strip_prefix(['*', '+']).map_or(host == registry, |end| registry.ends_with(end));
-    is_name && !is_local && !route_resources().flat_map(|resource| index::hosts_from(view, &resource, "")).any(serves)
-}
-
-fn cluster_domain(view: &View) -> String {
-    let settings = view.get::<ConfigMap>(ClusterNetwork::NAMESPACE, ClusterNetwork::CONFIG_MAP);
-    let stored = settings.and_then(|settings| settings.data.as_ref()?.get(ClusterNetwork::DOMAIN).cloned());
-    stored.unwrap_or_else(|| ClusterNetwork::default().domain)
 }
 
 /// Workloads count as well as pods, because the parent may be stopped.

@@ -197,6 +197,6 @@ fn other_user<'a>(view: &'a View, namespace: &str, host: &str) -> Option<&'a str
     users.map(|user| user.key.namespace()).find(|other| *other != namespace)
 }
 
-pub(crate) fn route_resources() -> impl Iterator<Item = Resource> {
+fn route_resources() -> impl Iterator<Item = Resource> {
     ROUTES.iter().map(|(resource, _)| resource.clone()).chain([INGRESSES])
 }

@@ -199,7 +199,7 @@ impl Proxy {
             *response.status_mut() = StatusCode::NO_CONTENT;
             return Ok(Some(response));
         }
-        // The redirect to HTTPS always comes first, so that no password is sent in plain text.
+        // A host with a certificate never asks for the password in plain text, whatever its routes say.
         if routed.has_imposed_login() && !routed.caller.is_https && routed.routes.certificate.is_some() {
             return redirects::to_https(request, routed).map(Some);
         }

@@ -253,15 +253,15 @@ fn several_copies_appear_together_or_not_at_all() {
     // The leader goes away once the second copy has begun.
     let second = disk.volumes.staging("b2").join("copies");
     let interrupted = || if second.exists() { Err(io::Error::other("the link broke")) } else { Ok(()) };
-    disk.volumes.copy(&pairs, true, true, &Vec::new, &interrupted).unwrap_err();
+    disk.volumes.copy(&pairs, true, false, &Vec::new, &interrupted).unwrap_err();
     assert_eq!(copies(), [None, None]);
     assert!(!disk.volumes.staging("a2").exists() && !disk.volumes.staging("b2").exists());
 
-    disk.volumes.copy(&pairs, true, true, &Vec::new, &|| Ok(())).unwrap();
+    disk.volumes.copy(&pairs, true, false, &Vec::new, &|| Ok(())).unwrap();
     assert_eq!(copies(), [Some("a".to_owned()), Some("b".to_owned())]);
 
     // A repeated request keeps what the copies have gained.
     fs::write(disk.volumes.dir().join("a2/file"), "changed").unwrap();
-    disk.volumes.copy(&pairs, true, true, &Vec::new, &|| Ok(())).unwrap();
+    disk.volumes.copy(&pairs, true, false, &Vec::new, &|| Ok(())).unwrap();
     assert_eq!([disk.read("a"), disk.read("a2")], [Some("a".to_owned()), Some("changed".to_owned())]);
 }

@@ -151,10 +151,14 @@ impl LocalTree {
         let named = Vec::from_iter(seed.sub_paths.iter().map(|path| top.join(path)));
         tree.left_out = checkout.left_out(&top, &named).context(top.display())?;
         // Without a working `git` command, all untracked files count as ignored, which sends the fewest.
-        if !seed.is_new && !seed.is_copied && seed.kind == SeedKind::Writable && is_in_git {
+        if !seed.is_new && seed.kind == SeedKind::Writable && is_in_git {
             tree.unignored = Some(git::unignored_files(&top).unwrap_or_default());
         }
         tree.visit(&checkout, &top, seed.file_name.unwrap_or_default().as_bytes(), false)?;
+        // What a job has built is often ignored, and must replace the parent's version in a preview.
+        if seed.is_copied {
+            tree.entries.iter_mut().for_each(|entry| entry.is_ignored = false);
+        }
         if seed.is_overlay {
             tree.leave_out_databases();
         }
