@@ -30,6 +30,9 @@ use crate::{
 /// The shortest lifetime that a preview has during an apply. Common CI systems end a job after this time.
 const APPLY_ALLOWANCE: Duration = Duration::from_secs(6 * 3600);
 
+/// How long to wait for the deletion of a previous preview, whose pods have a minute to exit.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// The preview that a command line specifies.
 pub struct PreviewTarget {
     parent: String,
@@ -57,6 +60,7 @@ impl PreviewTarget {
         copepod_project::previews::check(checkout)?;
         let lifetime = until.map(|until| checked_lifetime(until, Timestamp::now())).transpose()?;
 
+        self.await_deletion(client).await?;
         let opened = self.request(client, lifetime.map(|lifetime| lifetime.max(APPLY_ALLOWANCE)), "").await?;
         if opened.namespace != self.namespace {
             return Err(CliError::new(format!("the server has opened the namespace {}", plain(&opened.namespace))));
@@ -122,15 +126,32 @@ impl PreviewTarget {
         OpenedPreview::deserialize(response).context("failed to read the server's response")
     }
 
+    /// Waits for a previous preview of this name that is being deleted. The server refuses one that takes too long.
+    async fn await_deletion(&self, client: &Client) -> CliResult {
+        let mut wait = Wait::new(client, "the deletion of the previous preview").timeout(DELETION_TIMEOUT);
+        while wait.poll_slowly(async |server| self.read(server).await).await?.is_some_and(|it| it.is_terminating()) {
+            if wait.is_late() {
+                break;
+            }
+            wait.report("waiting until the previous preview is deleted");
+        }
+        Ok(())
+    }
+
     /// Returns the metadata of the Namespace, unless this preview does not exist or is being deleted.
     async fn metadata(&self, client: &Client) -> CliResult<Option<Meta>> {
-        let get = async |server: &Client| if_found(server.api::<Namespace>(None).get(&self.namespace).await?);
-        let response = Wait::new(client, "the preview").request(get).await;
+        let metadata = Wait::new(client, "the preview").request(async |server| self.read(server).await).await?;
+        Ok(metadata.filter(|metadata| !metadata.is_terminating()))
+    }
+
+    /// Returns the metadata of the Namespace, if it is a preview of the parent.
+    async fn read(&self, server: &Client) -> CliResult<Option<Meta>> {
+        let response = if_found(server.api::<Namespace>(None).get(&self.namespace).await?);
         let Some(object) = unless_forbidden(response)?.flatten() else { return Ok(None) };
 
         let metadata = Meta::deserialize(&object["metadata"]).context("failed to read the namespace")?;
         let is_own = PreviewMark::of(&metadata).is_some_and(|mark| mark.parent == self.parent);
-        Ok((is_own && !metadata.is_terminating()).then_some(metadata))
+        Ok(is_own.then_some(metadata))
     }
 }
 

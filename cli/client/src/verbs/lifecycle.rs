@@ -74,15 +74,25 @@ pub async fn start(args: LifecycleArgs, client: &Client, namespace: &str) -> Cli
     let workloads = services::with_dependencies(selected, ServiceWorkload::all(client, namespace).await?);
 
     let mut started = Vec::new();
+    let mut suspended = Vec::new();
     for workload in services::start_order(&workloads).into_iter().flatten() {
         let is_named = named.contains(&workload.label());
         if start_patch(&workload.object, is_named).is_some() {
             command.await_dependencies(workload, &workloads).await?;
-            command.start_one(workload, is_named).await?;
-            started.push(workload);
+            if command.start_one(workload, is_named).await? {
+                started.push(workload);
+            } else {
+                suspended.push(workload.label());
+            }
         }
     }
 
+    if !suspended.is_empty() {
+        let message = format!("the cluster keeps {} suspended", suspended.join(", "));
+        return Err(
+            CliError::new(message).hint("a preview follows no schedules; run a service once with `copepod run`")
+        );
+    }
     if started.is_empty() {
         eprintln!("nothing to start");
     }
@@ -167,11 +177,15 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    async fn start_one(&self, workload: &ServiceWorkload, is_named: bool) -> CliResult {
+    /// Returns `false` for a CronJob that admission keeps suspended, as it does in a preview.
+    async fn start_one(&self, workload: &ServiceWorkload, is_named: bool) -> CliResult<bool> {
         if self.patch(workload, |current| start_patch(current, is_named)).await? {
+            if workload.kind.name == "CronJob" && *at(&self.read(workload).await?, "spec.suspend") == true {
+                return Ok(false);
+            }
             println!("{} started", workload.label());
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Patches the current state of a workload, and returns whether a patch was needed.
