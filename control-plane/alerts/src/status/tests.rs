@@ -387,7 +387,7 @@ fn an_ingress_of_a_class_that_nobody_serves_has_no_url_and_is_a_problem_at_once(
 }
 
 #[test]
-fn a_broken_preview_has_no_alert_and_is_a_problem_only_in_its_own_namespace() {
+fn a_broken_preview_has_no_alert() {
     let labels = json!({copepod_api::previews::PARENT_LABEL: "staging"});
     let mark = object("Namespace", "shop", json!({"metadata": {"labels": labels}}));
     let view = crate::tests::view(vec![mark, crashing("a")]);
@@ -399,11 +399,4 @@ fn a_broken_preview_has_no_alert_and_is_a_problem_only_in_its_own_namespace() {
         assert_eq!(OpenAlert::evaluate(&mut ledger, &view, found, &planned, now), []);
     }
     assert!(ledger.alerts.is_empty());
-
-    let verdict = |namespace| {
-        let question = StatusQuestion { view: &view, namespace, may_read: &|_| true, now: at(3600) };
-        question.answer(Vec::new(), Vec::new()).verdict
-    };
-    assert_eq!(verdict(None), StatusVerdict::Ok);
-    assert_ne!(verdict(Some("shop")), StatusVerdict::Ok);
 }

@@ -86,7 +86,12 @@ impl Parent {
     fn add_volume(&self, name: &str, driver: &str) {
         let mut bound = claim(name);
         bound["spec"]["volumeName"] = json!(name);
-        let uid = self.server.memory.write("persistentvolumeclaims", bound).object.unwrap().meta.uid.clone();
+        let created = self.server.memory.write("persistentvolumeclaims", bound).object.unwrap();
+        let mut bound = created.to_value();
+        bound["status"] = json!({"phase": "Bound"});
+        self.server.memory.store(created.key.clone(), EncodedObject::encode(&bound));
+
+        let uid = &created.meta.uid;
         let spec = json!({
             "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "nodeAffinity": affinity_to("n1"),
             "csi": {"driver": driver, "volumeHandle": name},

@@ -260,7 +260,9 @@ fn mock_mail_server(node: &str) -> (String, Receiver<String>) {
 
 /// Ignores the warnings about requests that a busy server has answered too late.
 fn has_warning(output: &str) -> bool {
-    let is_timeout = |line: &str| line.contains("certificate") || line.contains("retrying");
+    let is_timeout = |line: &str| {
+        ["cannot check the certificates", "cannot retry certificate", "; retrying"].iter().any(|it| line.contains(it))
+    };
     output.lines().any(|line| line.starts_with("warning:") && !is_timeout(line))
 }
 

@@ -307,7 +307,7 @@ fn only_the_policy_of_the_parent_widens_the_boundary_of_a_preview() {
     assert_eq!(block("192.0.2.0/24"), "in[1+2] out[1+2] outside[192.0.2.0/24]");
     assert_eq!(block("192.0.2.1/32"), "in[1+2] out[1+2, 192.0.2.1/32] outside[]");
     assert_eq!(block("10.244.0.0/24"), "in[1+2] out[1+2] outside[]");
-    assert!(block("0.0.0.0/0").contains("outside[0.0.0.0/0-10.244.0.0/16-10.96."), "{}", block("0.0.0.0/0"));
+    assert_eq!(block("0.0.0.0/0"), "in[1+2] out[1+2] outside[0.0.0.0/0-10.244.0.0/16-240.0.0.0/8-10.96.0.0/16]");
 }
 
 #[test]
