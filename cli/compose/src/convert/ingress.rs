@@ -140,7 +140,9 @@ fn address(project: &Project, item: &YamlNode, uses_regex: bool) -> Checked<Site
     if let Some(own) = project.options.preview_host
         && !(PreviewMark { parent: "", host: own, expires_at: None }).has_host(&host)
     {
-        let fix = format!("write ${{{HOST_VARIABLE}:-VALUE}}, where VALUE is what the file has now");
+        let fix = format!(
+            "write ${{{HOST_VARIABLE}:-VALUE}} in place of the host, where VALUE is the current host without its path"
+        );
         return Err(item.message(format!("a preview serves only {own} and NAME-{own}, not {host}; {fix}")));
     }
 
