@@ -20,6 +20,7 @@ const fn impure(name: &'static str, uses: &'static [&'static str]) -> CrateRule 
 pub const CRATES: &[CrateRule] = &[
     pure("kinds", &[]),
     pure("primitives", &[]),
+    pure("failover", &[]),
     pure("api", &["kinds", "primitives"]),
     pure("routes", &[]),
     pure("problems", &["api"]),

@@ -1,0 +1,71 @@
+//! The protocol by which a group of local volumes fails over to its standby without a person.
+//!
+//! A silent machine may be dead, cut off or paused, and may still be writing. So the old copy must be fenced before the
+//! new one starts. The fences must not stop a healthy database when the servers or the standby's node fail.
+//!
+//! # The protocol
+//!
+//! The *holder* is the node that has the volumes. One `FailoverRecord` for each group is stored in Raft. Only the
+//! leader changes it (`leader.rs`), with a precondition on its version, and nodes hear only committed versions.
+//!
+//! ```text
+//! Disarmed --> Arming --> Armed <--> Fencing --> Disarmed, with the standby's node as the holder
+//!    ^___________|__________|___________|
+//! ```
+//!
+//! Every node sends a request to the standby's node each second, which grants it unless the record says `Fencing`
+//! (`granter.rs`). A process that outlives the agent does this. Unless the record says `Disarmed`, three fences apply:
+//!
+//! 1. The holder's pods are frozen 15 s after the last granted request was *sent* (`lease.rs`).
+//! 2. From `Fencing` on, nodes drop the addresses and connections of the old pods (`FailoverRecord::blocks`).
+//! 3. Every gateway holds a response until a request that was sent *after* it is granted (`gate.rs`).
+//!
+//! The leader grants nothing. A node that gets no grant for 2 s reports that, and the leader disarms if the holder is
+//! still there. So the pods run while they reach either the standby's node or a leader with a quorum.
+//!
+//! The leader writes `Fencing` when the standby's node has granted the holder nothing for the policy's delay. It
+//! promotes when that node reports the same under `Fencing`, and all connected nodes have applied the second fence.
+//!
+//! # Why it is safe
+//!
+//! - `Armed` is written only after every node has stored `Arming` and got a grant. So every node enforces the fences,
+//!   asks the right node, and ignores older records. Only a newer record lifts a fence.
+//! - Disarming and promoting change the same record, so only one of them succeeds. A stale leader commits neither.
+//! - The standby's node stores `Fencing` before it reports, so its report stays true. The delay is at least 30 s, which
+//!   outlasts a lease even if both clocks are off by a tenth. The leader's clock does not matter.
+//! - After a reboot, the standby's node knows no grant and reports none, which prevents a promotion.
+//! - A paused machine can wake with a valid lease, because its clock stood still. The other two fences need no clock.
+//! - The loss is the time from the standby's capture to the end of the last lease, both on the holder's clock
+//!   (`loss.rs`). A standby that stalls therefore disarms failover, and never stops the pods.
+//!
+//! # What remains
+//!
+//! - After a pause that stopped its clock, the old copy runs for the rest of its lease. It can answer pods on nodes
+//!   that are not connected, and clients of a published port.
+//! - A gateway whose clock stood still can deliver a response that was confirmed before the pause. Its write is from
+//!   before the promotion, and within the stated loss.
+//! - An armed holder freezes if it reaches neither the standby's node nor a leader. That looks like a partition.
+//! - A holder that loses the standby's node and dies seconds later has disarmed failover. A person must promote.
+//!
+//! A `Duration` called `now` is the time since the boot of the caller's machine (`CLOCK_BOOTTIME`). The model in
+//! `tests/` runs these state machines under faults, and shows with a planted bug that each rule is needed.
+
+mod gate;
+mod granter;
+mod leader;
+mod lease;
+mod loss;
+mod messages;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    gate::{GateTicket, GateVerdict, ResponseGate},
+    granter::LeaseGranter,
+    leader::{FailoverArbiter, FailoverDecision, FailoverFacts, FailoverObstacle},
+    lease::{NodeLease, RunPermit},
+    loss::{FailoverPolicy, ShortFailoverDelay},
+    messages::{BootInstant, FailoverReport, GrantContact, GrantHistory, LeaseGrant, LeaseRequest},
+    record::{FailoverNode, FailoverPhase, FailoverRecord},
+};

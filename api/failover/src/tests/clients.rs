@@ -1,0 +1,246 @@
+//! The numbered writes of visitors and pods, the gateways that drive the real `ResponseGate`, and the checks.
+//!
+//! Every node runs a gateway and an application. A visitor's write passes a gateway and the application of any Ready
+//! node. The checks use the true time, and nothing that the protocol has recorded except the stated loss.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    bugs::FailoverBug,
+    nodes::StandbyCapture,
+    world::{FailoverWorld, MACHINES_MAX, MS, ModelEvent, ModelMessage, SECOND},
+};
+use crate::{GateTicket, GateVerdict, loss::FREEZE_LATENCY};
+
+/// How long an application keeps the database's address.
+const ADDRESS_LIFETIME: u64 = 30 * SECOND;
+
+/// How long a gateway may hold a response while nothing is wrong with the holder.
+const HOLD_MAX: u64 = 6 * SECOND;
+
+/// A lease of 15 s and the time to freeze, on a clock that is slow by a tenth.
+const RUN_AFTER_PAUSE_MAX: u64 = 18 * SECOND;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BrokenPromise {
+    /// The old copy has written after the new one started, and a stopped clock does not explain it.
+    TwoWriters,
+    OldAcknowledgementToVisitor,
+    OldAcknowledgementToPod,
+    LossExceedsBound,
+    PartOfGroup,
+    SiteBackLate,
+    NoNewStandby,
+    NotArmedAgain,
+    Freeze,
+    StalledSite,
+    NeedlessPromotion,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct NumberedWrite {
+    /// Orders the writes of all copies. The database assigns it.
+    number: u64,
+    visitor: Option<(usize, GateTicket)>,
+    connection: u64,
+    /// The copy, the machine and the time of its execution, and how long that machine's clock had stood still.
+    n_promotions: u64,
+    machine: usize,
+    executed: u64,
+    stood_still: u64,
+}
+
+pub struct HeldResponse {
+    pub arrived: Duration,
+    time: u64,
+    write: NumberedWrite,
+}
+
+#[derive(Default)]
+pub struct FailoverOracle {
+    /// Whether the run has only faults that must not disturb the database.
+    pub expects_no_outage: bool,
+    pub promotions: Vec<ModelPromotion>,
+    /// The copy and the time of the latest write that each gateway has acknowledged.
+    pub served: [(u64, u64); MACHINES_MAX],
+    pub n_elections: u64,
+    /// The writes of a replaced copy after the new one had started. Only the second and third fence stop these.
+    pub n_fenced_writes: u64,
+    n_writes: u64,
+    last_acknowledged: BTreeMap<u64, NumberedWrite>,
+}
+
+pub struct ModelPromotion {
+    /// The number of the last write before the new copy started.
+    last_number: u64,
+    capture: StandbyCapture,
+    stated_loss: Duration,
+}
+
+impl FailoverWorld {
+    pub fn start_write(&mut self) {
+        self.schedule(0..500 * MS, ModelEvent::Client);
+        let node = self.any_machine();
+        if !self.is_running(node) {
+            return;
+        }
+        if self.chance(400) {
+            return self.send_write(node, NumberedWrite::default());
+        }
+
+        let Some(lease) = &self.machines[node].lease else { return };
+        let routes = self.assigned(node);
+        let ticket =
+            GateTicket::of(if self.has(FailoverBug::TicketFromLease) { lease.record() } else { &routes.record });
+        let endpoints = Vec::from_iter((0..MACHINES_MAX).filter(|other| routes.is_ready[*other]));
+        if !endpoints.is_empty() {
+            let application = self.pick(&endpoints);
+            let write = NumberedWrite { visitor: Some((node, ticket)), ..NumberedWrite::default() };
+            self.send(node, application, ModelMessage::Visit(write));
+        }
+    }
+
+    pub fn send_write(&mut self, node: usize, write: NumberedWrite) {
+        let record = &self.assigned(node).record;
+        let is_open = |peer: usize| !record.blocks(&self.names[peer]) || self.has(FailoverBug::NoDroppedAddresses);
+        let cached = self.machines[node].database_address;
+        let usable = cached.filter(|(peer, since)| is_open(*peer) && self.now < since + ADDRESS_LIFETIME);
+        let (peer, since) = usable.unwrap_or((self.index(&record.holder), self.now));
+        if is_open(peer) {
+            self.machines[node].database_address = Some((peer, since));
+            let connection = self.machines[node].connection;
+            self.send(node, peer, ModelMessage::Write(NumberedWrite { connection, ..write }));
+        }
+    }
+
+    pub fn execute_write(&mut self, from: usize, node: usize, write: NumberedWrite) {
+        let machine = &self.machines[node];
+        let Some(n_promotions) = machine.database else {
+            return self.send(node, from, ModelMessage::Refusal);
+        };
+        if !self.may_run(node, FREEZE_LATENCY) {
+            return;
+        }
+
+        self.oracle.n_writes += 1;
+        let (number, executed, stood_still) = (self.oracle.n_writes, self.now, machine.stood_still);
+        let write = NumberedWrite { number, n_promotions, machine: node, executed, stood_still, ..write };
+        if self.replacement(&write).is_some() {
+            self.oracle.n_fenced_writes += 1;
+            if machine.clock_resumed.is_none_or(|resumed| self.now > resumed + RUN_AFTER_PAUSE_MAX) {
+                self.fail(BrokenPromise::TwoWriters);
+            }
+        }
+        self.send(node, from, ModelMessage::Acknowledgement(write));
+    }
+
+    pub fn receive_acknowledgement(&mut self, node: usize, write: NumberedWrite) {
+        if write.connection != self.machines[node].connection {
+            return;
+        }
+        if self.replacement(&write).is_some() && self.committed.is_ready[node] {
+            self.fail(BrokenPromise::OldAcknowledgementToPod);
+        }
+
+        let last = self.oracle.last_acknowledged.entry(write.n_promotions).or_insert(write);
+        if write.number > last.number {
+            *last = write;
+        }
+        self.check_loss(write);
+        if let Some((gateway, _)) = write.visitor {
+            self.send(node, gateway, ModelMessage::Response(write));
+        }
+    }
+
+    pub fn receive_response(&mut self, gateway: usize, write: NumberedWrite) {
+        let response = HeldResponse { arrived: self.uptime(gateway), time: self.now, write };
+        self.machines[gateway].held.push(response);
+        self.schedule(10..100, ModelEvent::Poll(gateway));
+    }
+
+    pub fn release_responses(&mut self, gateway: usize) {
+        if self.machines[gateway].held.is_empty() || !self.is_running(gateway) {
+            return;
+        }
+        for response in std::mem::take(&mut self.machines[gateway].held) {
+            let verdict = self.judge_response(gateway, &response);
+            if self.oracle.expects_no_outage && (verdict == GateVerdict::Reject || self.now > response.time + HOLD_MAX)
+            {
+                self.fail(BrokenPromise::StalledSite);
+            }
+            match verdict {
+                GateVerdict::Pass => self.acknowledge_to_visitor(gateway, &response),
+                GateVerdict::Hold => self.machines[gateway].held.push(response),
+                GateVerdict::Reject => (),
+            }
+        }
+    }
+
+    /// Notes that the database has started on this node.
+    pub fn record_start(&mut self, node: usize) {
+        let entry = self.assigned(node);
+        let (n_promotions, stated_loss) = (entry.record.n_promotions, entry.stated_loss);
+        if n_promotions <= self.oracle.promotions.len() as u64 {
+            return;
+        }
+
+        let capture = self.machines[node].standby.expect("a node without a standby was promoted");
+        self.oracle.promotions.push(ModelPromotion { last_number: self.oracle.n_writes, capture, stated_loss });
+        if let Some(last) = self.oracle.last_acknowledged.get(&(n_promotions - 1)) {
+            self.check_loss(*last);
+        }
+        if self.oracle.expects_no_outage {
+            self.fail(BrokenPromise::NeedlessPromotion);
+        }
+    }
+
+    pub fn check_freeze(&mut self, node: usize) {
+        let is_checked = self.oracle.expects_no_outage && self.machines[node].database.is_some();
+        if is_checked && !self.may_run(node, Duration::ZERO) {
+            self.fail(BrokenPromise::Freeze);
+        }
+    }
+
+    fn judge_response(&self, gateway: usize, response: &HeldResponse) -> GateVerdict {
+        let Some(lease) = &self.machines[gateway].lease else { return GateVerdict::Hold };
+        let (_, ticket) = response.write.visitor.unwrap();
+        let (gate, now) = (lease.gate(), self.uptime(gateway));
+        match self.bug {
+            Some(FailoverBug::NoGate) => GateVerdict::Pass,
+            Some(FailoverBug::GateOnlyOnHolder) if gateway != response.write.machine => GateVerdict::Pass,
+            Some(FailoverBug::GateTrustsEarlierGrant) => gate.verdict(ticket, Duration::ZERO, now),
+            Some(FailoverBug::GateTrustsLateGrant) => gate.verdict(ticket, response.arrived, Duration::ZERO),
+            Some(FailoverBug::NoTicket) => gate.verdict(GateTicket::of(lease.record()), response.arrived, now),
+            _ => gate.verdict(ticket, response.arrived, now),
+        }
+    }
+
+    fn acknowledge_to_visitor(&mut self, gateway: usize, response: &HeldResponse) {
+        let write = response.write;
+        self.oracle.served[gateway] = (write.n_promotions, write.executed);
+        let Some(promotion) = self.replacement(&write) else { return };
+
+        // No protocol can recall a response that was confirmed, and then paused on its way out.
+        let was_paused = self.machines[gateway].clock_resumed.is_some_and(|resumed| resumed > response.time);
+        if write.number > promotion.last_number || !was_paused {
+            self.fail(BrokenPromise::OldAcknowledgementToVisitor);
+        }
+    }
+
+    /// Checks an acknowledged write against the standby that has replaced its copy. Nothing runs while a clock stands
+    /// still, so that time does not count.
+    fn check_loss(&mut self, write: NumberedWrite) {
+        let Some(ModelPromotion { capture, stated_loss, .. }) = self.replacement(&write) else { return };
+        let is_same_machine = write.machine == capture.source;
+        let stood_still = if is_same_machine { write.stood_still.saturating_sub(capture.stood_still) } else { 0 };
+        let loss = Duration::from_micros(write.executed.saturating_sub(capture.time + stood_still));
+        if loss > *stated_loss || loss > self.policy.loss_bound() {
+            self.fail(BrokenPromise::LossExceedsBound);
+        }
+    }
+
+    /// Returns the promotion that has replaced the write's copy, once the new copy has started.
+    fn replacement(&self, write: &NumberedWrite) -> Option<&ModelPromotion> {
+        self.oracle.promotions.get(write.n_promotions as usize)
+    }
+}
