@@ -23,7 +23,9 @@ pub struct ResponseGate {
 }
 
 /// Identifies the copy that a route table leads to. A visitor's request keeps the ticket of the table that routed it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// The default is for a table from before the group had a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateTicket(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
