@@ -385,6 +385,17 @@ fn a_cron_job_in_a_rehearsal_says_why_it_does_not_run() {
 }
 
 #[test]
+fn a_cron_job_in_a_preview_can_only_be_run_once() {
+    let spec = json!({"schedule": "* * * * *", "suspend": true, "jobTemplate": {}});
+    let cron_job = object("cronjobs.batch", "CronJob", "invoices", json!({"spec": spec}));
+    let mark = json!({"metadata": {"labels": {copepod_api::previews::PARENT_LABEL: "bank"}}});
+
+    let findings = found_by(&|_| true, vec![cron_job, object("namespaces", "Namespace", "shop", mark)]);
+    let finding = findings.iter().find(|finding| finding.cause == Cause::Suspended).unwrap();
+    assert_eq!(finding.cures, ["run it once with `copepod run invoices -n shop`"]);
+}
+
+#[test]
 fn a_suspended_schedule_names_the_command_that_resumes_it() {
     let suspended = json!({"status": {"conditions": [{"type": "BackedUp", "status": "False", "reason": "Suspended"}]}});
     let findings =

@@ -68,6 +68,12 @@ impl Workload {
                     Finding::new(Cause::Suspended, object, "this cluster is a rehearsal, and runs no CronJobs");
                 workload.idleness = Some(finding.cure("to test it, create a Job from its template"));
             }
+            "cronjobs" if inquiry.view.preview(object.key.namespace()).is_some() => {
+                let finding =
+                    Finding::new(Cause::Suspended, object, "it is suspended, like every cron job of a preview");
+                let (name, namespace) = (object.key.name(), object.key.namespace());
+                workload.idleness = Some(finding.cure(format!("run it once with `copepod run {name} -n {namespace}`")));
+            }
             "cronjobs" => workload.idleness = suspended(inquiry.decode::<CronJob>(object)?.spec.suspend),
             "statefulsets" => workload.template = Some(inquiry.decode::<StatefulSet>(object)?.spec?.template),
             "replicasets" => workload.template = inquiry.decode::<ReplicaSet>(object)?.spec?.template,
