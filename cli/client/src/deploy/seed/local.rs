@@ -407,6 +407,25 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs git"]
+    fn ignored_files_are_sent_to_the_copy_in_a_preview() {
+        let top = tempfile::tempdir().unwrap();
+        assert!(std::process::Command::new("git").args(["init", "-q"]).arg(top.path()).status().unwrap().success());
+        let directory = top.path().join("dist");
+        fs::create_dir(&directory).unwrap();
+        fs::write(top.path().join(".gitignore"), "/dist/").unwrap();
+        fs::write(directory.join("built.js"), "text").unwrap();
+
+        for is_copied in [false, true] {
+            let seed =
+                ComposeSeed { directory: directory.clone(), kind: SeedKind::Writable, is_copied, ..Default::default() };
+            let tree = LocalTree::read(&seed, "test", &Deployer::default()).unwrap();
+            let entries = Vec::from_iter(tree.entries.iter().map(|it| (&it.path[..], it.is_ignored)));
+            assert_eq!(entries, [(&b"built.js"[..], !is_copied)]);
+        }
+    }
+
+    #[test]
     fn an_overlay_has_untracked_files_but_no_databases() {
         let top = tempfile::tempdir().unwrap();
         fs::create_dir(top.path().join("pg")).unwrap();
