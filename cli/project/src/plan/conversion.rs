@@ -82,6 +82,10 @@ impl ComposeConverter {
                 project.recording.foreign_build_inputs.clone_from(&promotion.foreign_inputs);
             }
             converter.notices.extend(select_project(&mut project, &clues, facts)?);
+            if let Some(name) = intent.promotion.as_ref().and_then(|promotion| promotion.project_name.as_ref()) {
+                project.recording.name.clone_from(name);
+                project.recording.is_clone = true;
+            }
 
             if project.has_name() {
                 facts.history(&intent.namespace, &project.label())?;

@@ -16,7 +16,7 @@ use copepod_api::{
     pulled_images,
     pushed_images::{self, PUSHED_FROM, PUSHED_IMAGES, complete_name},
     releases::{ImageOrigin, Release, ReleaseCause, ReleaseHistory, ReleasePhase, ReleasedObject},
-    resource::JOBS,
+    resource::{JOBS, SECRETS},
     stops,
     transactions::ObjectPlace,
 };
@@ -26,7 +26,7 @@ use super::{DeployIntent, DeployStart, clues, conversion::ComposeConverter, sele
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
-    compose::{released_images, stored::StoredProject},
+    compose::{ProjectInput, released_images, stored::StoredProject, variables::stored::StoredVariables},
     facts::{ObjectAddress, ProjectFacts},
     identity::ProjectClues,
     images::pushes::pins,
@@ -53,6 +53,8 @@ pub struct ImagePromotion {
     pub is_linked: bool,
     /// For `ProjectRecording::foreign_build_inputs`.
     pub(super) foreign_inputs: BTreeSet<String>,
+    /// The Compose name in the source, if a new project takes that instead of the name of its folder.
+    pub(super) project_name: Option<String>,
     start: Option<DeployStart>,
 }
 
@@ -75,6 +77,10 @@ pub fn decide(
 ) -> Decided<ImagePromotion> {
     check_command(intent, checkout, source, facts)?;
 
+    let project_name = name_from_source(intent, checkout, source, facts)?;
+    let mut promotion = ImagePromotion { project_name, ..ImagePromotion::default() };
+    let intent = &DeployIntent { promotion: Some(promotion.clone()), ..intent.clone() };
+
     let converter = ComposeConverter::read(intent, checkout, facts)?;
     let start = DeployStart::of(&converter.projects[0], facts)?;
     let mut target = converter.projects[0].stored.clone();
@@ -93,7 +99,8 @@ pub fn decide(
     source.check_succeeded(head)?;
     let chosen = source.choose(&released_images(&target), &target)?;
 
-    let mut promotion = ImagePromotion { number: source.live.spec.number, start: start.clone(), ..Default::default() };
+    promotion.number = source.live.spec.number;
+    promotion.start.clone_from(&start);
     let untested = source.untested(&chosen, head)?;
     let commit = untested.as_ref().map_or(head, |untested| &untested.commit).to_owned();
     promotion.origin = ImageOrigin { namespace: source.namespace.to_owned(), commit };
@@ -163,6 +170,50 @@ fn check_command(intent: &DeployIntent, checkout: &ProjectCheckout, source: &str
     Ok(())
 }
 
+/// Returns the source's name of a project that is new in the target, and would be named after another folder there.
+fn name_from_source(
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    source: &str,
+    facts: &ProjectFacts,
+) -> Decided<Option<String>> {
+    if !checkout.compose[0].has_default_name {
+        return Ok(None);
+    }
+
+    let target = &intent.namespace;
+    let mut own = project_in(target, intent, checkout, facts)?;
+    own.read_stored(target, facts)?;
+    let has_no_releases = |history: &ReleaseHistory| history.all().is_empty();
+    if !own.stored.history.as_ref().is_some_and(has_no_releases) || !own.stored.variables.is_empty() {
+        return Ok(None);
+    }
+
+    let theirs = project_in(source, intent, checkout, facts)?;
+    let name = theirs.label();
+    if name == own.label() {
+        return Ok(None);
+    }
+    if !facts.history(target, &name)?.as_ref().is_some_and(has_no_releases) {
+        let problem =
+            format!("this is the project {name} in {source}, but {name} in {target} may be another application");
+        return Err(ProjectError::new(problem).hint(format!("to continue it, pass --project-name {name}")).into());
+    }
+    Ok(Some(theirs.recording.name))
+}
+
+/// Returns the project of the checkout with its name in a namespace. That may differ if it is named after its folder.
+fn project_in(
+    namespace: &str,
+    intent: &DeployIntent,
+    checkout: &ProjectCheckout,
+    facts: &ProjectFacts,
+) -> Decided<ProjectInput> {
+    let mut project = checkout.compose[0].clone();
+    select_project(&mut project, &ProjectClues { namespace, ..clues(intent, checkout) }, facts)?;
+    Ok(project)
+}
+
 /// The same project in the namespace that the images come from.
 struct SourceProject<'a> {
     namespace: &'a str,
@@ -205,20 +256,31 @@ impl<'a> SourceProject<'a> {
     ) -> Decided<SourceProject<'a>> {
         let forbidden = || {
             ProjectError::new(format!("you may not read the releases of namespace {namespace}"))
-                .hint("a promotion needs the role edit there")
+                .hint(format!("a promotion needs the role edit in {namespace}; the role view is not enough"))
         };
-        facts.histories(namespace)?.ok_or_else(forbidden)?;
-
-        // A project that is named after its folder may have another name there.
-        let mut project = checkout.compose[0].clone();
-        select_project(&mut project, &ProjectClues { namespace, ..clues(intent, checkout) }, facts)?;
-        let name = project.label();
+        let histories = facts.histories(namespace)?.ok_or_else(forbidden)?;
+        let name = project_in(namespace, intent, checkout, facts)?.label();
 
         let history = facts.history(namespace, &name)?.ok_or_else(forbidden)?;
-        let live = history.live().cloned().ok_or_else(|| {
-            ProjectError::new(format!("project {name} has no live release in namespace {namespace}"))
-                .hint(format!("deploy it there first, with `copepod -n {namespace} apply --build`"))
-        })?;
+        let Some(live) = history.live().cloned() else {
+            // The role `view` lists releases, but cannot read the Secrets that identify the project of a clone.
+            let [variables, _] = StoredVariables::secret_names(&name);
+            let response = facts.objects.get(ObjectAddress::in_v1(&SECRETS, namespace, &variables))?;
+            if response.as_ref().is_err_and(|status| status.code() == 403) {
+                return Err(forbidden().into());
+            }
+
+            let mut hint = format!("deploy it there first, with `copepod -n {namespace} apply --build`");
+            let others = Vec::from_iter(histories.keys().filter(|other| **other != name).map(String::as_str));
+            if !others.is_empty() {
+                hint = format!(
+                    "if it is one of the projects there ({}), pass --project-name NAME; otherwise {hint}",
+                    others.join(", ")
+                );
+            }
+            let problem = format!("project {name} has no live release in namespace {namespace}");
+            return Err(ProjectError::new(problem).hint(hint).into());
+        };
         Ok(SourceProject { namespace, history, live, facts })
     }
 

@@ -111,7 +111,7 @@ fn production_gets_the_tested_digest_and_rolls_back_without_staging() {
     team.run("user add ci --role edit,image-pusher -n shop --kubeconfig-out ../ci", true);
     assert!(team.promote("apply", false).contains("you may not read the releases of namespace staging"));
     team.run("user add ci --role view -n staging", true);
-    let said = team.promote("apply --accept other-build:shop/web/API", false);
+    let said = team.promote("apply", false);
     assert!(said.contains("may not read the images of namespace staging"), "{said}");
 
     team.run("user add ci --role edit -n staging", true);

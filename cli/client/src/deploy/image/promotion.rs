@@ -21,9 +21,17 @@ pub async fn choose(client: &Client, intent: &mut DeployIntent, checkout: &Proje
     intent.begin_promotion();
     let promotion = gather::decide(client, |facts| promotion::decide(intent, checkout, source, facts)).await?;
 
-    client.obtain_consent(promotion.hazards.clone()).await?;
+    let hazards = promotion.hazards.clone();
     intent.promote(promotion);
-    Ok(())
+
+    // A missing role also hides the build arguments, and accepting that hazard would not help.
+    if !hazards.is_empty()
+        && let Err(error) = check(client, intent).await
+        && error.is_forbidden()
+    {
+        return Err(error);
+    }
+    client.obtain_consent(hazards).await
 }
 
 /// Fails if the server would refuse `link`. Returns a line for each image.

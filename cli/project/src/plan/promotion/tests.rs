@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     Undecided,
     compose::{ComposeOrigin, ProjectInput, recording::ProjectRecording},
-    facts::Answers,
+    facts::{Answers, PathKind},
 };
 
 const PLAIN: &str = "web: {build: ., image: web}";
@@ -21,6 +21,10 @@ struct Cluster {
     releases: Vec<(Release, ProjectRecording)>,
     pins: Vec<Value>,
     hides_content: bool,
+    /// The user has only the role `view` in staging.
+    is_viewer: bool,
+    /// The commit that the checkout does not have.
+    missing_commit: Option<&'static str>,
     /// The names of staging's stopped Deployments.
     stopped: Vec<&'static str>,
 }
@@ -123,7 +127,7 @@ impl Cluster {
 
         let limits = ServerLimits { level: ClusterLevel::NEWEST, ..ServerLimits::default() };
         let mut facts = ProjectFacts { limits: Some(limits), ..ProjectFacts::default() };
-        for _ in 0..20 {
+        for _ in 0..40 {
             match decide(&intent, &checkout, "staging", &facts) {
                 Ok(promotion) => return Ok(promotion),
                 Err(Undecided::Refused(errors)) => return Err(errors[0].message.clone()),
@@ -133,12 +137,16 @@ impl Cluster {
             fill(&mut facts.releases, |(namespace, _)| Some([("app".to_owned(), self.history(namespace))].into()));
             fill(&mut facts.contents, |(namespace, parts)| {
                 let source = json!(self.releases[parts[0].parse::<usize>().unwrap()].1);
-                (!self.hides_content || namespace == "shop").then(|| ReleaseContent { source, ..Default::default() })
+                (!(self.hides_content || self.is_viewer) || namespace == "shop")
+                    .then(|| ReleaseContent { source, ..Default::default() })
             });
             fill(&mut facts.lists, |(address, _)| {
                 Some(if address.place.namespace == "staging" { self.pins.clone() } else { Vec::new() })
             });
             fill(&mut facts.objects, |ObjectAddress { place, .. }| {
+                if self.is_viewer && place.namespace == "staging" && place.plural == "secrets" {
+                    return Err(Status::new(403, "Forbidden", "forbidden"));
+                }
                 if place.namespace != "staging" || place.plural != "deployments" {
                     return Err(Status::new(404, "NotFound", "not found"));
                 }
@@ -147,7 +155,9 @@ impl Cluster {
             });
             fill(&mut facts.heads, |_| head.to_owned());
             fill(&mut facts.commit_times, |_| None);
-            fill(&mut facts.commits, |_| Some(true));
+            fill(&mut facts.commits, |(_, commit)| Some(self.missing_commit != Some(commit)));
+            fill(&mut facts.paths, |path| if path.ends_with(".git") { PathKind::Other } else { PathKind::Missing });
+            fill(&mut facts.compose_projects, |_| Some(Vec::new()));
         }
         panic!("the decision has other questions");
     }
@@ -355,4 +365,37 @@ fn builds_are_matched_by_service_and_pulled_images_stay() {
         outcome("db: {image: db}, new: {build: .}"),
         "release 1 in staging has no built image for the service new"
     );
+}
+
+/// Returns the files of a project that is named after its folder, and has one service without `image`.
+fn unnamed(directory: &str) -> ProjectRecording {
+    ProjectRecording { name: String::new(), ..files(directory, "web: {build: .}", None) }
+}
+
+/// Returns a cluster whose staging was deployed from the folder `app`.
+fn deployed_from_folder() -> Cluster {
+    let mut cluster = Cluster::default();
+    let source = ProjectRecording { name: "app".into(), ..unnamed("/laptop/app") };
+    cluster.build("staging", "a", &[pin("app-web", '1')], source).spec.objects[0].service = "web".into();
+    cluster
+}
+
+#[test]
+fn a_first_promotion_from_another_folder_has_the_name_of_the_source() {
+    let mut cluster = deployed_from_folder();
+    let image = |cluster: &Cluster| cluster.promote("a", unnamed("/ci/checkout")).map(|it| it.images[0].image.clone());
+    assert_eq!(image(&cluster).unwrap(), "app-web");
+
+    cluster.missing_commit = Some("a");
+    assert_eq!(image(&cluster).unwrap_err(), "project checkout has no live release in namespace staging");
+
+    cluster.missing_commit = Some("foreign");
+    cluster.build("shop", "foreign", &[], files("/other/app", PLAIN, None));
+    assert!(image(&cluster).unwrap_err().ends_with("app in shop may be another application"));
+}
+
+#[test]
+fn a_viewer_of_the_source_is_not_told_that_a_clone_has_no_release() {
+    let cluster = Cluster { is_viewer: true, ..deployed_from_folder() };
+    assert_eq!(cluster.outcome("a", unnamed("/ci/checkout")), "you may not read the releases of namespace staging");
 }
