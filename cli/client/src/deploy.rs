@@ -78,9 +78,8 @@ pub fn warn(plan: &DeployPlan) {
     }
     copepod_compose::bind_notes(&plan.steps.binds).iter().for_each(|note| eprintln!("note: {}", plain(note)));
     manifests::print_left_out(&plan.steps);
-    if !plan.steps.not_in_preview.is_empty() {
-        let left_out = Vec::from_iter(plan.steps.not_in_preview.iter().map(|what| plain(what)));
-        eprintln!("note: a preview leaves out {}", left_out.join(", "));
+    if let Some(note) = plan.steps.preview_note() {
+        eprintln!("note: {}", plain(&note));
     }
     plan.images.lines().for_each(|line| eprintln!("{}", plain(&line)));
     plan.variables.changes.iter().for_each(|line| eprintln!("{line}"));

@@ -26,7 +26,7 @@ use serde_json::Value;
 pub use bind_kinds::{BindKind, ComposeBind, bind_notes, is_placeholder};
 pub use convert::configuration_hash::{pending_salt, salt_of, secret_names};
 pub use convert::container_values::{ContainerValue, container_values};
-pub use convert::service_images::{BuildInput, ImagesByService, ServiceImage, service_images};
+pub use convert::service_images::{BuildInput, ImagesByService, ServiceImage, service_images, services_without_image};
 pub use convert::service_variables::{
     ResolvedSetting, ServiceVariables, SettingPlace, VariablesByService, env_file_key, service_names, service_variables,
 };
@@ -259,10 +259,23 @@ pub struct ComposeSteps {
     pub removed_files: Vec<RemovedFiles>,
     /// The paths within uploaded directories that are left out, relative to the project, each with its exceptions.
     pub left_out: BTreeSet<String>,
-    /// What is left out because the namespace is a preview, such as `the external network proxy`.
-    pub not_in_preview: BTreeSet<String>,
+    /// What is left out because the namespace is a preview, such as `the published ports of`, each with a name.
+    pub not_in_preview: BTreeSet<(&'static str, String)>,
     /// The local files that are copied into Secrets, by a name that is the same in every checkout.
     pub copied_files: BTreeMap<String, CopiedLocalFile>,
+}
+
+impl ComposeSteps {
+    /// Describes `not_in_preview`, unless that is empty.
+    pub fn preview_note(&self) -> Option<String> {
+        let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (what, name) in &self.not_in_preview {
+            names.entry(what).or_default().push(name);
+        }
+
+        let parts = Vec::from_iter(names.iter().map(|(what, names)| format!("{what} {}", names.join(", "))));
+        (!parts.is_empty()).then(|| format!("a preview leaves out {}", parts.join(" and ")))
+    }
 }
 
 /// A file of a secret, a config or a read-only copy.
@@ -408,9 +421,19 @@ pub struct ComposeMessage {
     file: String,
     line: usize,
     text: String,
+    missing_variable: Option<String>,
 }
 
 impl ComposeMessage {
+    fn new(file: &str, line: usize, text: String) -> ComposeMessage {
+        ComposeMessage { file: file.to_owned(), line, text, missing_variable: None }
+    }
+
+    /// Returns the required variable that has no value, if that is the error.
+    pub fn missing_variable(&self) -> Option<&str> {
+        self.missing_variable.as_deref()
+    }
+
     /// Returns the message without its position, which changes with other lines and between checkouts.
     pub fn text(&self) -> &str {
         &self.text

@@ -142,11 +142,7 @@ pub fn load(project: &ComposeProject, host: &dyn ComposeHost) -> Checked<Compose
 
     if !loader.newly_unset.is_empty() {
         let names: Vec<&str> = loader.newly_unset.iter().map(String::as_str).collect();
-        loader.warnings.push(ComposeMessage {
-            file: first.to_owned(),
-            line: 1,
-            text: variables::unset_warning(&names),
-        });
+        loader.warnings.push(ComposeMessage::new(first, 1, variables::unset_warning(&names)));
     }
     Ok(ComposeModel { name, directory: project.directory.clone(), root, profiles, warnings: loader.warnings })
 }
@@ -249,7 +245,7 @@ impl<'a> Loader<'a> {
             });
             setting.references = references.into_inner();
 
-            let result = result.map_err(|why| setting.message(why))?;
+            let result = result.map_err(|error| error.into_message(|why| setting.message(why)))?;
             self.budget.charge(result.text.len().saturating_sub(text.len())).map_err(|why| setting.message(why))?;
             let host = self.host;
             self.newly_unset.extend(result.unset.into_iter().filter(|name| host.is_newly_unset(name)));

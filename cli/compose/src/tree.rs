@@ -80,7 +80,7 @@ pub enum MergeTag {
 impl YamlNode {
     pub fn message(&self, text: impl Display) -> ComposeMessage {
         let text = if self.key.is_empty() { text.to_string() } else { format!("{}: {text}", self.key) };
-        ComposeMessage { file: self.file.name.clone(), line: self.line, text }
+        ComposeMessage::new(&self.file.name, self.line, text)
     }
 
     pub fn expected(&self, what: &str) -> ComposeMessage {

@@ -266,9 +266,8 @@ impl ProjectInput {
         }
 
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
-        let converted = copepod_compose::convert(&project, &host).map_err(|errors| {
-            with_notes(errors.iter().map(|error| ProjectError::new(error.to_string())).collect(), &warnings)
-        })?;
+        let converted = copepod_compose::convert(&project, &host)
+            .map_err(|errors| with_notes(errors.iter().map(|error| self.explained(error)).collect(), &warnings))?;
         report.warnings.extend(host.warnings());
         Ok((converted, host.into_recording(), report))
     }
@@ -283,6 +282,17 @@ impl ProjectInput {
         let next = converted.iter().flat_map(|converted| &converted.objects).map(|it| &it.object);
         let own = live.iter().chain(next).filter(|it| it["metadata"]["labels"][PROJECT_LABEL] == self.stored.name);
         own.flat_map(|it| copepod_compose::secret_names(&pod_template(it)["spec"])).map(str::to_owned).collect()
+    }
+
+    /// Adds a hint for a variable that a preview is missing. Its user has selected the parent, where storing it has no
+    /// effect on the preview.
+    fn explained(&self, mistake: &ComposeMessage) -> ProjectError {
+        let error = ProjectError::new(mistake.to_string());
+        let Some(name) = mistake.missing_variable().filter(|_| self.stored.is_preview()) else { return error };
+
+        let command = self.stored.command(&format!("set {name}=VALUE"));
+        error
+            .hint(format!("a preview gets its parent's variables only when it is created; add this one with {command}"))
     }
 
     fn report(

@@ -39,7 +39,7 @@ pub struct ImageDigests {
     /// A warning for each workload that `--pull` cannot update.
     not_pulled: Vec<String>,
     /// The images that a Compose file builds, and that neither the cluster nor a registry is known to have.
-    unbuilt: Vec<String>,
+    pub(crate) unbuilt: Vec<String>,
 }
 
 impl ImageDigests {

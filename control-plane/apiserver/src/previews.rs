@@ -1,6 +1,7 @@
 //! `/copepod/v1/namespaces/PARENT/previews/NAME`: creates or renews a preview in one transaction, on the leader.
 
 mod opening;
+mod unstored;
 
 use axum::{extract::Request, response::Response};
 use copepod_api::{Status, StatusResult, Timestamp, User, previews::PreviewRequest};

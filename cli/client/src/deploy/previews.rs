@@ -13,7 +13,7 @@ use copepod_api::{
     time::rfc3339_at,
     validation::names,
 };
-use copepod_project::checkout::ProjectCheckout;
+use copepod_project::{checkout::ProjectCheckout, manifest::ObjectManifest};
 use k8s_openapi::api::core::v1::Namespace;
 use serde::Deserialize;
 use serde_json::json;
@@ -55,12 +55,17 @@ impl PreviewTarget {
         &self,
         client: &Client,
         checkout: &ProjectCheckout,
+        builds: bool,
         until: Option<TypedTime>,
     ) -> CliResult<OpenedPreview> {
         copepod_project::previews::check(checkout)?;
         let lifetime = until.map(|until| checked_lifetime(until, Timestamp::now())).transpose()?;
 
         self.await_deletion(client).await?;
+        if !builds && self.metadata(client).await?.is_none() {
+            copepod_project::previews::check_without_build(checkout)?;
+        }
+
         let opened = self.request(client, lifetime.map(|lifetime| lifetime.max(APPLY_ALLOWANCE)), "").await?;
         if opened.namespace != self.namespace {
             return Err(CliError::new(format!("the server has opened the namespace {}", plain(&opened.namespace))));
@@ -84,25 +89,36 @@ impl PreviewTarget {
         Err(CliError::new(message).hint(format!("create it with `copepod -n {parent} apply --preview {name}`")))
     }
 
-    /// Starts the lifetime after an apply, and returns the outcome of the command.
-    pub async fn finish(&self, client: &Client, until: Option<TypedTime>, outcome: CliResult) -> CliResult {
-        // A renewal repeats a failed copy, so after a failure it is sent only to correct the lifetime.
-        if outcome.as_ref().is_err_and(|error| error.is_unavailable() || until.is_none()) {
-            return outcome;
-        }
+    /// Starts the lifetime after an apply, and returns the outcome of the command. `outcome` has what was applied.
+    pub async fn finish(
+        &self,
+        client: &Client,
+        until: Option<TypedTime>,
+        outcome: CliResult<Vec<ObjectManifest>>,
+    ) -> CliResult {
+        // A renewal would repeat a failed copy and pause the parent again, so a failure keeps the lifetime from `open`.
+        let manifests = outcome?;
+        self.renew(client, until).await?;
 
-        let renewed = self.renew(client, until).await;
-        outcome.and(renewed)?;
-
-        let parent = &self.parent;
-        println!(
-            "visitors log in as {VISITOR}, with the {PASSWORD_KEY} in secret/{SETTINGS_NAME} of the namespace {parent}"
-        );
+        println!("{}", self.access_line(manifests.iter().map(|manifest| &*manifest.kind.name)));
         match self.metadata(client).await?.as_ref().and_then(|metadata| PreviewMark::of(metadata)?.expires_at) {
             Some(at) => println!("the preview expires at {}", rfc3339_at(at, &moments::local_zone())),
             None => println!("the preview has expired"),
         }
         Ok(())
+    }
+
+    /// Says how to reach a preview that has objects of these kinds.
+    fn access_line<'a>(&self, mut kinds: impl Iterator<Item = &'a str>) -> String {
+        let PreviewTarget { parent, namespace, .. } = self;
+        if !kinds.any(|kind| ["Ingress", "HTTPRoute", "GRPCRoute"].contains(&kind)) {
+            return format!(
+                "these files have no host; connect with `copepod port-forward SERVICE :PORT -n {namespace}`"
+            );
+        }
+        format!(
+            "visitors log in as {VISITOR}, with the {PASSWORD_KEY} in secret/{SETTINGS_NAME} of the namespace {parent}"
+        )
     }
 
     /// Sets the lifetime. A preview that was deleted during the apply is not created again.
@@ -172,6 +188,13 @@ fn checked_lifetime(until: TypedTime, now: Timestamp) -> CliResult<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_preview_with_a_route_has_visitors() {
+        let line = |kinds: [&str; 2]| PreviewTarget::new("staging", "pr-1").access_line(kinds.into_iter());
+        assert!(line(["Service", "Ingress"]).starts_with("visitors log in"));
+        assert!(line(["Service", "Deployment"]).ends_with("port-forward SERVICE :PORT -n staging-pr-1`"));
+    }
 
     #[test]
     fn a_preview_ends_within_two_weeks() {

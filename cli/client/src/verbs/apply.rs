@@ -147,13 +147,15 @@ pub async fn run(mut apply: Apply, client: &Client, namespace: Option<&str>) -> 
 
     match &preview {
         Some(preview) if apply.dry_run => intent.copied_volumes = preview.require(client, &checkout).await?,
-        Some(preview) => intent.copied_volumes = preview.open(client, &checkout, apply.until).await?.volumes,
+        Some(preview) => {
+            intent.copied_volumes = preview.open(client, &checkout, apply.build, apply.until).await?.volumes
+        }
         None => (),
     }
     let outcome = Box::pin(build_and_send(&apply, intent, &checkout, client, builder)).await;
     match preview.filter(|_| !apply.dry_run) {
         Some(preview) => preview.finish(client, apply.until, outcome).await,
-        None => outcome,
+        None => outcome.map(drop),
     }
 }
 
@@ -163,7 +165,7 @@ async fn build_and_send(
     checkout: &ProjectCheckout,
     client: &Client,
     builder: Option<BuilderSearch>,
-) -> CliResult {
+) -> CliResult<Vec<ObjectManifest>> {
     let Some(builder) = builder else {
         Box::pin(promotion::link(client, &mut intent)).await?;
         intent.deployer = deployer(client, checkout).await?;
@@ -223,14 +225,15 @@ async fn review_first_apply(client: &Client, intent: &DeployIntent, checkout: &P
     }
 }
 
-/// Applies the manifests. Before any wait, it calls `on_wait` with the notice for a user who interrupts the wait.
+/// Applies the manifests, and returns them. Before any wait, it calls `on_wait` with the notice for a user who interrupts
+/// the wait.
 async fn send_and_wait(
     apply: &Apply,
     intent: &DeployIntent,
     checkout: &ProjectCheckout,
     client: &Client,
     on_wait: impl FnOnce(String),
-) -> CliResult {
+) -> CliResult<Vec<ObjectManifest>> {
     let waits = apply.waits(checkout);
     let turn_timeout = apply.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut has_warned = false;
@@ -242,6 +245,9 @@ async fn send_and_wait(
             && turns::await_previous(client, &order.namespace, &order.project, turn_timeout).await?
         {
             (plan, is_free) = decide(client, &mut intent, checkout).await?;
+        }
+        if apply.preview.is_some() {
+            copepod_project::previews::check_images(&plan.images)?;
         }
         if !std::mem::replace(&mut has_warned, true) {
             deploy::warn(&plan);
@@ -278,13 +284,13 @@ async fn send_and_wait(
         ports::announce(client, &manifests).await;
     }
     if apply.dry_run {
-        return Ok(());
+        return Ok(manifests);
     }
 
     sites::retry_orders(client, &manifests).await;
     if !waits {
         sites::report(client, &manifests, Duration::ZERO).await;
-        return Ok(());
+        return Ok(manifests);
     }
 
     let began = Instant::now();
@@ -299,7 +305,7 @@ async fn send_and_wait(
     wait::until_ready(client, &manifests, release, applied.is_unchanged, awaits_tasks, timeout).await?;
     addresses::check(client, &manifests, timeout).await?;
     sites::report(client, &manifests, timeout.saturating_sub(began.elapsed())).await;
-    Ok(())
+    Ok(manifests)
 }
 
 /// Plans the apply. The intent keeps what the first plan has found, so that a later one notices what came in between.

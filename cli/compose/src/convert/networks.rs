@@ -175,7 +175,7 @@ pub(super) fn add(project: &mut Project, pod: &mut Pod, open: &Value) -> Checked
     let mut peers = Vec::new();
     for network in &own {
         if network.is_replaced {
-            project.steps.not_in_preview.insert(format!("the external network {}", network.key));
+            project.steps.not_in_preview.insert(("the external network", network.key.to_string()));
         }
 
         let label = network.membership.label();

@@ -69,7 +69,7 @@ pub(super) fn add<'a>(project: &mut Project<'a>, pod: &mut Pod<'a>) -> Checked<V
 
     let ports = single_ports(project, service)?;
     if project.options.preview_host.is_some() && !ports.is_empty() {
-        project.steps.not_in_preview.insert(format!("the published ports of {}", service.key));
+        project.steps.not_in_preview.insert(("the published ports of", service.key.to_string()));
         return Ok(open);
     }
 

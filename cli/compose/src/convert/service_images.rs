@@ -3,7 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{enabled_services, image_of, service_variables::env_file_key};
-use crate::{Checked, ComposeHost, ComposeMessage, ComposeProject, load, load::ComposeModel, tree::YamlNode};
+use crate::{
+    Checked, ComposeHost, ComposeMessage, ComposeProject,
+    load::{self, ComposeModel, placeholders::PlaceholderHost},
+    tree::YamlNode,
+};
 
 /// The image of each enabled service, by the service's name.
 pub type ImagesByService = BTreeMap<String, ServiceImage>;
@@ -37,6 +41,16 @@ pub fn service_images(project: &ComposeProject, host: &dyn ComposeHost) -> Resul
         all.insert(service.key.to_string(), ServiceImage { image: image_of(&model, service), build });
     }
     Ok(all)
+}
+
+/// Returns the services that have a `build` and no `image`, for a project whose stored variables are not known yet.
+/// There are none if the files cannot be read without those.
+pub fn services_without_image(project: &ComposeProject, host: &dyn ComposeHost) -> Vec<String> {
+    let Ok(model) = load::load(project, &PlaceholderHost::new(host)) else { return Vec::new() };
+
+    let mut services = enabled_services(&model).unwrap_or_default();
+    services.retain(|service| service.peek("build").is_some() && service.peek("image").is_none());
+    services.iter().map(|service| service.key.to_string()).collect()
 }
 
 struct InputReader<'a> {

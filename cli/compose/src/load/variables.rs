@@ -23,24 +23,47 @@ pub struct Interpolated {
     pub optional: Vec<String>,
 }
 
-pub fn interpolate(text: &str, lookup: Lookup) -> Result<Interpolated, String> {
+pub enum InterpolationError {
+    Invalid(String),
+    /// `${NAME:?reason}` has no value.
+    Missing {
+        name: String,
+        reason: String,
+    },
+}
+
+pub fn interpolate(text: &str, lookup: Lookup) -> Result<Interpolated, InterpolationError> {
     let mut result = Interpolated::default();
     result.append(text, lookup, 0)?;
     Ok(result)
 }
 
+impl InterpolationError {
+    /// `place` adds the position to a text.
+    pub fn into_message(self, place: impl Fn(String) -> ComposeMessage) -> ComposeMessage {
+        match self {
+            InterpolationError::Invalid(why) => place(why),
+            InterpolationError::Missing { name, reason } => {
+                let message = place(required_error(&name, &reason));
+                ComposeMessage { missing_variable: Some(name), ..message }
+            }
+        }
+    }
+}
+
 impl Interpolated {
-    fn append(&mut self, mut rest: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
+    fn append(&mut self, mut rest: &str, lookup: Lookup, depth: usize) -> Result<(), InterpolationError> {
         while let Some((before, after)) = rest.split_once('$') {
             if depth > DEPTH_MAX || self.text.len() > TEXT_BYTES_MAX {
-                return Err(format!(
+                return Err(InterpolationError::Invalid(format!(
                     "variables may be nested at most {DEPTH_MAX} levels deep and expand to at most {TEXT_BYTES_MAX} \
                      bytes"
-                ));
+                )));
             }
             self.text += before;
             rest = if let Some(inner) = after.strip_prefix('{') {
-                let end = closing_brace(inner).ok_or("unclosed ${; write $$ for a literal dollar sign")?;
+                let unclosed = || InterpolationError::Invalid("unclosed ${; write $$ for a literal dollar sign".into());
+                let end = closing_brace(inner).ok_or_else(unclosed)?;
                 self.substitute(&inner[..end], lookup, depth)?;
                 &inner[end + 1..]
             } else if name_length(after) > 0 {
@@ -56,8 +79,12 @@ impl Interpolated {
         Ok(())
     }
 
-    fn substitute(&mut self, expression: &str, lookup: Lookup, depth: usize) -> Result<(), String> {
-        let invalid = || format!("invalid variable ${{{expression}}}; write $$ for a literal dollar sign");
+    fn substitute(&mut self, expression: &str, lookup: Lookup, depth: usize) -> Result<(), InterpolationError> {
+        let invalid = || {
+            InterpolationError::Invalid(format!(
+                "invalid variable ${{{expression}}}; write $$ for a literal dollar sign"
+            ))
+        };
         let (name, rest) = expression.split_at(name_length(expression));
         if name.is_empty() || rest == ":" {
             return Err(invalid());
@@ -77,7 +104,9 @@ impl Interpolated {
             (None, None) => self.unset.push(name.to_owned()),
             (Some('-'), None) | (Some('+'), Some(_)) => self.append(operand.as_str(), lookup, depth + 1)?,
             (Some('+'), None) => (),
-            (Some('?'), None) => return Err(required_error(name, operand.as_str())),
+            (Some('?'), None) => {
+                return Err(InterpolationError::Missing { name: name.into(), reason: operand.as_str().into() });
+            }
             _ => return Err(invalid()),
         }
         Ok(())
@@ -137,7 +166,7 @@ impl DotEnv<'_> {
         let text = self.text.replace("\r\n", "\n").replace('\r', "\n");
         let mut lines = text.lines().zip(1..);
         while let Some((text, line)) = lines.next() {
-            let message = |text: String| ComposeMessage { file: self.name.to_owned(), line, text };
+            let message = |text: String| ComposeMessage::new(self.name, line, text);
             let Some((name, value)) = split_entry(text) else { continue };
             if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-[]".contains(it)) {
                 return Err(message("expected NAME=value".to_owned()));
@@ -148,8 +177,9 @@ impl DotEnv<'_> {
                 Some(value) => {
                     let template = unquote(value, &mut lines.by_ref().map(|(text, _)| text));
                     let lookup = |name: &str| lookup(name).or_else(|| all.get(name).cloned());
-                    let value = template.and_then(|template| interpolate(&template, &lookup));
-                    let value = value.map_err(|why| message(format!("{name}: {why}")))?;
+                    let place = |why: String| message(format!("{name}: {why}"));
+                    let template = template.map_err(place)?;
+                    let value = interpolate(&template, &lookup).map_err(|error| error.into_message(place))?;
                     warnings.extend(value.unset.iter().map(|name| message(unset_warning(&[name.as_str()]))));
                     Some(value.text)
                 }

@@ -22,11 +22,9 @@ pub fn parse(text: &str, file: &Rc<ComposeFile>) -> Checked<Vec<YamlNode>> {
     let read = |text: &str| {
         Reader { parser: Parser::new_from_str(text), file, anchors: BTreeMap::new(), n_values: 0 }.documents()
     };
-    libyaml_compat::read(text, read).map(|(documents, _)| documents).map_err(|error| ComposeMessage {
-        file: file.name.clone(),
-        line: error.at.map_or(1, |(line, _)| line),
-        text: error.message,
-    })
+    libyaml_compat::read(text, read)
+        .map(|(documents, _)| documents)
+        .map_err(|error| ComposeMessage::new(&file.name, error.at.map_or(1, |(line, _)| line), error.message))
 }
 
 struct Reader<'a> {

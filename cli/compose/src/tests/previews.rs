@@ -27,7 +27,7 @@ fn a_preview_has_nothing_that_leads_out_of_it() {
     let [ordinary, preview] = [None, Some("pr-1.preview.test")].map(|preview_host| {
         let converted = convert(&ComposeProject { preview_host, ..project(FILE) }, &Files(BTreeMap::new())).unwrap();
         let objects: Value = converted.objects.into_iter().map(|made| made.object).collect();
-        (objects.to_string(), Vec::from_iter(converted.steps.not_in_preview).join(", "), converted.warnings)
+        (objects.to_string(), converted.steps.preview_note().unwrap_or_default(), converted.warnings)
     });
 
     for word in ["LoadBalancer", "NodePort", "hostPort", "shared-proxy", "www.pr-1"] {
@@ -35,7 +35,7 @@ fn a_preview_has_nothing_that_leads_out_of_it() {
     }
     assert!(preview.0.contains(r#""number":8080"#), "the site keeps the port");
     assert_eq!(ordinary.1, "");
-    assert_eq!(preview.1, "the external network proxy, the published ports of db, the published ports of web");
+    assert_eq!(preview.1, "a preview leaves out the external network proxy and the published ports of db, web");
     assert_eq!(preview.2, ordinary.2);
 }
 

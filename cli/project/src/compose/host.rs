@@ -1,7 +1,8 @@
 //! A machine with the project's stored variables in front of it. It records what a conversion reads.
 //!
 //! The stored variables win over the shell and over files, so every member of a team deploys the same. A file
-//! that Git tracks is the same for everybody too, so only untracked files are kept from adding names.
+//! that Git tracks is the same for everybody too, so only untracked files are kept from adding names. In a
+//! preview, the parent's variables stand in for those that the machine is missing.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -51,6 +52,8 @@ pub struct ProjectHost<'a> {
     ignored: RefCell<BTreeMap<(String, IgnoredBecause), BTreeSet<String>>>,
     /// The values in the env files of the live release.
     earlier_values: OnceCell<VariableValues>,
+    /// The values of a preview's parent that fill `${NAME}`.
+    inherited_values: OnceCell<VariableValues>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +81,7 @@ impl<'a> ProjectHost<'a> {
             omitted: RefCell::default(),
             ignored: RefCell::default(),
             earlier_values: OnceCell::new(),
+            inherited_values: OnceCell::new(),
         }
     }
 
@@ -212,6 +216,7 @@ impl<'a> ProjectHost<'a> {
             let is_reference = usage == EnvFileUse::Interpolation || self.recording.borrow().used.contains(name);
             stored.contains_key(name)
                 || released.contains_key(name)
+                || self.project.inherited.has(name)
                 || local.get(name).is_some_and(|value| running.has(name, value))
                 || running.unrecorded.values().any(|secret| secret.contains_key(name))
                 || has_unknown_references && is_reference
@@ -235,6 +240,20 @@ impl<'a> ProjectHost<'a> {
             }
         }
         Ok(text)
+    }
+
+    fn inherited_value(&self, name: &str) -> Option<String> {
+        let inherited = &self.project.inherited;
+        if !inherited.has(name) {
+            return None;
+        }
+
+        let lookup = |name: &str| match name {
+            HOST_VARIABLE => self.project.preview_host.clone(),
+            _ => self.variables.values.get(name).cloned().or_else(|| self.machine.variable(name)),
+        };
+        let read = || inherited.references(&self.recording.borrow(), self.machine, &lookup);
+        self.inherited_values.get_or_init(read).get(name).cloned()
     }
 
     fn earlier_value(&self, name: &str) -> Option<String> {
@@ -265,7 +284,8 @@ impl ComposeHost for ProjectHost<'_> {
 
         let value = match self.purpose {
             HostPurpose::Names => local.or_else(|| self.earlier_value(name))?,
-            _ => local?,
+            HostPurpose::Apply(_) => local.or_else(|| self.inherited_value(name))?,
+            HostPurpose::Replay(_) => local?,
         };
         self.recording.borrow_mut().environment.insert(name.to_owned(), value.clone());
         Some(value)
@@ -294,9 +314,11 @@ impl ComposeHost for ProjectHost<'_> {
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
+        let inherited = self.project.inherited.file(&self.stored_name(path));
         let text = match (self.machine.env_file(path, usage)?, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
+            (None, HostPurpose::Apply(_)) if inherited.is_some() => inherited.unwrap_or_default().to_owned(),
             (None, _) if self.is_recalled(path) => String::new(),
             (None, _) if usage == EnvFileUse::Interpolation => return Ok(None),
             (None, HostPurpose::Names) => String::new(),

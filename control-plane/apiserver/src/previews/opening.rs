@@ -1,6 +1,6 @@
 //! Decides whether a preview may be opened, and what that writes.
 //!
-//! The parent's annotation consents to sharing its variables and data. So a preview gets the stored variables, the registry
+//! The parent's annotation consents to sharing its variables and data. So a preview gets the variables, the registry
 //! logins for the same images, the limits, and the lists of tracked files in the volumes, but no other Secret. Its PVCs
 //! come with its first apply, and are filled when they appear (`copepod_store::previews`). Admission refuses a host that
 //! is taken.
@@ -34,6 +34,8 @@ use copepod_store::{
     previews::{ParentData, preview_domain},
 };
 use serde_json::{Value, json};
+
+use super::unstored;
 
 /// A preview as a request's path has it. Neither part is validated yet.
 pub struct PreviewName {
@@ -135,6 +137,7 @@ fn renewal(view: &View, existing: &Object, parent: &str, annotations: Value) -> 
     let patch = json!({"metadata": {"uid": existing.meta.uid, "annotations": annotations}});
     let mut requests = vec![Request::merge::<Namespace>(&writer(), "", name, patch)];
     requests.extend(file_versions(view, parent, name));
+    requests.extend(changed_logins(view, parent, name));
 
     // The next apply must see the result of a new attempt to copy, and not the old failure.
     let failed = view.objects(&PERSISTENT_VOLUMES, None).filter(|volume| {
@@ -178,6 +181,9 @@ fn creation(view: &View, parent: &Object, namespace: &str, annotations: Value) -
     let secrets = view.objects(&SECRETS, Some(parent_name)).filter(|secret| is_shared(secret));
     requests.extend(secrets.map(|secret| copy(secret, &["type", "data"], namespace)));
     requests.extend(empty_variables(view, parent_name, namespace));
+    for (name, secret) in unstored::secrets(view, parent_name)? {
+        requests.push(apply(Key::new(SECRETS, namespace, name), secret));
+    }
     requests.extend(file_versions(view, parent_name, namespace));
 
     // A new quota refuses what it counts until it has a status, so it comes last.
@@ -185,6 +191,23 @@ fn creation(view: &View, parent: &Object, namespace: &str, annotations: Value) -
         requests.extend(view.objects(&resource, Some(parent_name)).map(|limit| copy(limit, &["spec"], namespace)));
     }
     Ok(requests)
+}
+
+/// Copies the registry logins that the parent has gained or changed. Any other Secret of the same name stays.
+fn changed_logins(view: &View, parent: &str, namespace: &str) -> Vec<Request> {
+    let logins = view.objects(&SECRETS, Some(parent)).filter(|secret| is_registry_login(secret));
+
+    let mut requests = Vec::new();
+    for login in logins.filter(|login| login.key.name() != SETTINGS_NAME) {
+        let own = view.object(&Key::new(SECRETS, namespace, login.key.name()));
+        let is_same = |own: &Object, field: &str| own.value().get(field) == login.value().get(field);
+        if own.is_none_or(|own| is_same(own, "type") && !is_same(own, "data")) {
+            let mut request = copy(login, &["type", "data"], namespace);
+            request.options.force = true;
+            requests.push(request);
+        }
+    }
+    requests
 }
 
 fn claims_with_data(view: &View, parent: &str) -> Vec<String> {

@@ -4,9 +4,14 @@ use copepod_access::CLUSTER_ROLES;
 use copepod_api::{
     ClusterLevel, EncodedObject, Key, Timestamp,
     compose::PROJECT_LABEL,
+    k8s_openapi::ByteString,
     persistent_volumes::{COPY_ERROR_ANNOTATION, LOCAL_PROVISIONER, QUOTAS_ANNOTATION, affinity_to},
     previews::{DOMAIN_ANNOTATION, OpenedPreview, path},
-    resource::{CONFIG_MAPS, PERSISTENT_VOLUMES},
+    releases::{
+        RELEASES,
+        content::{ContentPart, ReleaseContent},
+    },
+    resource::{CONFIG_MAPS, PERSISTENT_VOLUMES, SECRETS},
 };
 use copepod_store::{ClusterStore, View};
 use http::Method;
@@ -82,6 +87,23 @@ impl Parent {
         succeeded(self.admin.get("/api/v1/namespaces/default/secrets/previews").await)["data"]["password"].clone()
     }
 
+    /// Gives the parent a live release of a Compose project. Without a source, its content is lost.
+    fn add_release(&self, project: &str, source: Option<Value>) {
+        let name = format!("{project}-1");
+        let release = json!({
+            "apiVersion": "copepod.io/v1", "kind": "Release", "metadata": {"name": name, "namespace": "default"},
+            "spec": {"project": project, "number": 1, "objects": [{"service": "web"}], "content": [name]},
+            "status": {"phase": "Succeeded", "rolledOutAt": "2027-01-01T12:00:00Z"},
+        });
+        self.server.memory.store(Key::new(RELEASES, "default", name.as_str()), EncodedObject::encode(&release));
+
+        let Some(source) = source else { return };
+        let text = ReleaseContent { source, ..ReleaseContent::default() }.to_json().unwrap();
+        let mut secret = ContentPart::compress(&text).unwrap().remove(0).into_secret(&name);
+        secret["metadata"]["namespace"] = json!("default");
+        self.server.memory.store(Key::new(SECRETS, "default", name), EncodedObject::encode(&secret));
+    }
+
     /// Gives the parent a PVC that is bound to a volume of this CSI driver.
     fn add_volume(&self, name: &str, driver: &str) {
         let mut bound = claim(name);
@@ -155,6 +177,30 @@ async fn a_new_preview_gets_variables_logins_and_limits_and_nothing_else() {
 }
 
 #[tokio::test]
+async fn a_new_preview_gets_the_unstored_variables_of_a_release_but_none_of_its_files() {
+    let parent = Parent::new().await;
+    let variables = json!({
+        "directory": "/shop", "environment": {"A": "1"}, "envFiles": {"web.env": "B=2\n"},
+        "envFileFlags": [], "tracked": [],
+    });
+    let mut source = variables.clone();
+    source["texts"] = json!({"signing.key": "private"});
+    parent.add_release("shop", Some(source));
+    parent.add_release("plain", Some(json!({"directory": "/plain", "envFiles": {"stored.env": ""}})));
+    parent.add_release("adopted", Some(Value::Null));
+    succeeded(parent.open("pr-1").await);
+
+    let name = "copepod.variables.shop.parent.files";
+    assert_eq!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names(), [name]);
+    let secret = succeeded(parent.ci.get(&format!("{PREVIEW}/secrets/{name}")).await);
+    let data: ByteString = serde_json::from_value(secret["data"]["v1"].clone()).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&data.0).unwrap(), variables);
+
+    parent.add_release("lost", None);
+    assert_refused(parent.open("pr-2").await, "failed to read the variables of release 1 of lost");
+}
+
+#[tokio::test]
 async fn a_renewal_moves_the_expiry_retries_copies_and_keeps_the_rest() {
     let parent = Parent::new().await;
     let memory = &parent.server.memory;
@@ -178,6 +224,31 @@ async fn a_renewal_moves_the_expiry_retries_copies_and_keeps_the_rest() {
     assert_eq!(parent.password().await, password);
     assert!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names().is_empty());
     assert!(!parent.view().object(&key).unwrap().meta.annotations.contains_key(COPY_ERROR_ANNOTATION));
+}
+
+#[tokio::test]
+async fn a_renewal_brings_the_new_and_changed_logins_of_the_parent() {
+    let parent = Parent::new().await;
+    let own = format!("{PREVIEW}/secrets");
+    let of_parent = format!("{NAMESPACES}/default/secrets");
+    let data = |user: &str| json!({".dockerconfigjson": json!({"auths": {"a.test": {"username": user}}}).to_string()});
+    succeeded(parent.open("pr-1").await);
+    succeeded(parent.ci.post(&own, &json!({"metadata": {"name": "taken"}})).await);
+
+    for name in ["login", "taken"] {
+        let kind = "kubernetes.io/dockerconfigjson";
+        let login = json!({"metadata": {"name": name}, "type": kind, "stringData": data("first")});
+        succeeded(parent.admin.post(&of_parent, &login).await);
+    }
+    for user in ["second", "third"] {
+        let patch = json!({"stringData": data(user)});
+        let login = succeeded(parent.admin.patch(&format!("{of_parent}/login"), MERGE, &patch).await);
+        succeeded(parent.open("pr-1").await);
+        assert_eq!(succeeded(parent.ci.get(&format!("{own}/login")).await)["data"], login["data"]);
+
+        succeeded(parent.ci.patch(&format!("{own}/login"), MERGE, &json!({"stringData": data("ci")})).await);
+    }
+    assert_eq!(succeeded(parent.ci.get(&format!("{own}/taken")).await)["type"], "Opaque");
 }
 
 #[tokio::test]

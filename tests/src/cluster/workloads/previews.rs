@@ -89,7 +89,7 @@ fn a_pull_request_runs_on_a_closed_copy_of_staging() {
         "created the preview staging-pr-1",
         "copied the volume shop-data",
         "web is at https://pr-1.preview.test",
-        "leaves out the external network shared, the published ports of web",
+        "leaves out the external network shared and the published ports of web",
         "the preview expires at",
     ] {
         assert!(said.contains(line), "{line}\n{said}");
@@ -229,13 +229,16 @@ impl PreviewLab {
             let objects = [self.cluster.items(&["pv"]), self.cluster.items(&["pushedimages", "-A"])];
             objects.map(|all| all.iter().filter(|object| object.to_string().contains(PREVIEW)).count())
         };
-        assert!(volumes.len() == 2 && volumes.iter().all(has_files) && !n_objects().contains(&0));
+        let blobs = self.cluster.directory().join("images/pushed/n1").join(PREVIEW);
+        let has_blobs = || fs::read_dir(&blobs).is_ok_and(|mut files| files.next().is_some());
+        assert!(volumes.len() == 2 && volumes.iter().all(has_files) && !n_objects().contains(&0) && has_blobs());
 
         // The second time is the job of a pull request whose preview has expired.
         for _ in 0..2 {
             succeeded(self.as_ci("shop", &["delete", "namespace", PREVIEW, "--ignore-not-found"]));
         }
         self.cluster.until("no volume or image is left", || n_objects() == [0, 0] && !volumes.iter().any(has_files));
+        self.cluster.until("the node has removed the layers", || !has_blobs());
     }
 }
 

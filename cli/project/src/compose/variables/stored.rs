@@ -16,7 +16,7 @@ pub type VariableValues = BTreeMap<String, String>;
 pub const DOT_ENV: &str = ".env";
 
 /// The only key of the second Secret, which is the version of its format.
-const FILES_KEY: &str = "v1";
+pub(super) const FILES_KEY: &str = "v1";
 
 #[derive(Clone, Default)]
 pub struct StoredVariables {

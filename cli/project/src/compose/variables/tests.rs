@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{
     audience::recipients,
     edit::VariableEdit,
+    inherited::InheritedVariables,
     kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
 };
@@ -41,6 +42,20 @@ impl TeamProject {
             local_inputs: String::new(),
             builds: false,
         }
+    }
+
+    /// Returns a new preview of this project.
+    fn preview(&self) -> TeamProject {
+        let mut source = self.stored.recording.clone().unwrap();
+        source.env_file_flags.iter_mut().for_each(|flag| *flag = flag.replace("/shop", "/laptop"));
+        source.directory = "/laptop".into();
+
+        let mut preview = TeamProject::new();
+        preview.stored.namespace = "staging-pr-1".into();
+        preview.stored.preview_host = Some("pr-1.test".into());
+        preview.stored.variables = self.stored.variables.clone();
+        preview.stored.inherited = InheritedVariables::new(source);
+        preview
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
@@ -789,4 +804,81 @@ fn a_release_that_does_not_record_tracked_files_keeps_the_lines_that_a_commit_re
     let second = [("app.env", "KEY=current"), ("git", "app.env")];
     let project = with_kept_variables((web, &[("app.env", "DB_URL=db\nKEY=revoked")]), (web, &second));
     assert_eq!(project.secret_of("web"), "DB_URL=db KEY=current");
+}
+
+#[test]
+fn a_preview_has_the_env_files_of_its_parent_that_the_job_is_missing() {
+    let mut parent = TeamProject::new();
+    parent.apply(TWO_FILES, &[("web.env", "KEY=parent"), ("db.env", "PASS=a")]).unwrap();
+    parent.env_for(&["web.env"], "OTHER=stored").unwrap();
+    assert_has(parent.apply(TWO_FILES, &[]).unwrap_err(), "would be lost");
+
+    let mut own = parent.preview();
+    assert_eq!(own.apply(TWO_FILES, &[("web.env", "KEY=job")]).unwrap(), "");
+    assert_eq!([own.secret_of("web"), own.secret_of("db")], ["KEY=job OTHER=stored", "PASS=a"]);
+
+    let mut preview = parent.preview();
+    for _push in 0..2 {
+        assert_eq!(preview.apply(TWO_FILES, &[]).unwrap(), "");
+        assert_eq!([preview.secret_of("web"), preview.secret_of("db")], ["KEY=parent OTHER=stored", "PASS=a"]);
+    }
+
+    preview.env("KEY=changed").unwrap();
+    assert_eq!(preview.apply(TWO_FILES, &[]).unwrap(), "");
+    assert_eq!([preview.secret_of("web"), preview.secret_of("db")], ["KEY=changed OTHER=stored", "PASS=a"]);
+}
+
+#[test]
+fn a_preview_fills_references_as_its_parent_unless_the_job_has_a_value() {
+    type Sources<'a> = &'a [(&'a str, &'a str)];
+    let services = "web: {image: web, environment: {A: '${KEY:-default}'}}";
+    let shell = ("shell", "KEY=parent");
+    let committed = [(".env", "KEY=committed"), ("git", ".env")];
+    let flag = [("--env-file", "/shop/staging.env"), ("staging.env", "KEY=parent")];
+    let cases: [(Sources, Sources, &str); 9] = [
+        (&[shell], &[], "parent"),
+        (&[(".env", "KEY=parent")], &[], "parent"),
+        (&[(".env", "KEY=${PREVIEW_HOST:-parent}")], &[], "pr-1.test"),
+        (&flag, &[], "parent"),
+        (&flag, &committed, "parent"),
+        (&[shell], &committed, "parent"),
+        (&[(".env", "KEY=old"), ("git", ".env")], &committed, "committed"),
+        (&[shell], &[("shell", "KEY=job")], "job"),
+        (&[shell], &[(".env", "KEY=job")], "job"),
+    ];
+    for (of_parent, of_job, expected) in cases {
+        let mut parent = TeamProject::new();
+        parent.apply(services, of_parent).unwrap();
+        parent.env("OTHER=stored").unwrap();
+
+        let mut preview = parent.preview();
+        let printed = preview.apply(services, of_job).unwrap() + &preview.local_inputs;
+        assert_eq!((printed, preview.secret_of("web")), (String::new(), format!("A={expected}")), "{of_parent:?}");
+
+        preview.env("OTHER=changed").unwrap();
+        assert_eq!(preview.secret_of("web"), format!("A={expected}"), "{of_parent:?} {of_job:?}");
+    }
+}
+
+#[test]
+fn a_preview_does_not_inherit_profiles() {
+    let services = "web: {image: web}, mail: {image: mail, profiles: [mail], environment: [A=$KEY]}";
+    let mut parent = TeamProject::new();
+    parent.apply(services, &[(".env", "COMPOSE_PROFILES=mail\nKEY=1")]).unwrap();
+
+    let mut preview = parent.preview();
+    preview.apply(services, &[]).unwrap();
+    assert_eq!([parent.secret_of("mail"), preview.secret_of("mail")], ["A=1", ""]);
+}
+
+#[test]
+fn a_variable_that_a_preview_is_missing_is_stored_in_the_preview() {
+    let mut parent = TeamProject::new();
+    parent.apply("web: {image: web}", &[]).unwrap();
+
+    for (services, text) in [("web: {image: 'web:${NEW:?}'}", ""), (DOT_ENV_WEB, "A=${NEW:?}")] {
+        let error = parent.preview().apply(services, &[(".env", text)]).unwrap_err();
+        assert_has(error, "`copepod env set NEW=VALUE --project-name shop -n staging-pr-1`");
+        assert!(!parent.apply(services, &[(".env", text)]).unwrap_err().contains("preview"));
+    }
 }
