@@ -162,6 +162,9 @@ pub struct AlertLedger {
     /// Since when each symptom has lasted.
     #[serde(skip)]
     pending: BTreeMap<AlertId, Timestamp>,
+    /// The same for the symptoms of previews, which start no alert.
+    #[serde(skip)]
+    of_previews: BTreeMap<AlertId, Timestamp>,
     /// The firing alerts whose symptoms this leader has seen. The others are inherited from the previous leader.
     #[serde(skip)]
     confirmed: BTreeSet<AlertId>,
@@ -247,13 +250,24 @@ impl AlertLedger {
         self.alerts.retain(|it| it.ended.is_none_or(|at| !it.told.is_empty() && second - at.as_second() < ENDED_MAX));
     }
 
+    /// Records only how long the symptoms of previews have lasted.
+    pub(crate) fn observe_previews(&mut self, symptoms: &[Symptom], now: Timestamp) {
+        let before = std::mem::take(&mut self.of_previews);
+        for symptom in symptoms {
+            let id = (symptom.rule.name.to_owned(), symptom.object.clone());
+            let since = before.get(&id).map_or(now, |since| now.min(*since));
+            self.of_previews.insert(id, since);
+        }
+    }
+
     pub(crate) fn is_firing(&self, symptom: &Symptom) -> bool {
         self.fires_until.contains_key(&(symptom.rule.name.to_owned(), symptom.object.clone()))
     }
 
     /// Returns since when a symptom has lasted without interruption.
     pub(crate) fn pending_since(&self, symptom: &Symptom) -> Option<Timestamp> {
-        self.pending.get(&(symptom.rule.name.to_owned(), symptom.object.clone())).copied()
+        let id = (symptom.rule.name.to_owned(), symptom.object.clone());
+        self.pending.get(&id).or_else(|| self.of_previews.get(&id)).copied()
     }
 
     /// Returns whether the latest evaluation looked for the symptom of a firing alert, and did not find it. That is not

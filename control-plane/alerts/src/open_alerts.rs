@@ -58,20 +58,22 @@ impl OpenAlert {
     }
 
     /// Lets the ledger observe the symptoms that are faults, and lists all open alerts. An alert that already fires is
-    /// not ended by planned work. Previews have no alerts.
+    /// not ended by planned work. The symptoms of previews are listed for their own status, and never fire.
     pub fn evaluate(
         ledger: &mut AlertLedger,
         view: &View,
-        mut symptoms: Vec<Symptom>,
+        symptoms: Vec<Symptom>,
         planned: &PlannedWork<'_>,
         now: Timestamp,
     ) -> Vec<OpenAlert> {
-        symptoms.retain(|symptom| view.preview(&symptom.object.namespace).is_none());
         let (expected, faults): (Vec<Symptom>, Vec<Symptom>) =
             symptoms.into_iter().partition(|it| planned.explains(it.rule, &it.object) && !ledger.is_firing(it));
-        ledger.observe(view, &faults, now);
+        let (of_previews, others): (Vec<Symptom>, Vec<Symptom>) =
+            faults.into_iter().partition(|it| view.preview(&it.object.namespace).is_some());
+        ledger.observe(view, &others, now);
+        ledger.observe_previews(&of_previews, now);
 
-        let mut open = OpenAlert::all(ledger, &faults, now);
+        let mut open = OpenAlert::all(ledger, &[others, of_previews].concat(), now);
         open.extend(expected.iter().map(|symptom| OpenAlert { is_planned: true, ..OpenAlert::waiting(symptom, now) }));
         open
     }
@@ -128,6 +130,11 @@ impl OpenAlert {
     /// Returns whether the alert still fires although the latest evaluation did not find its symptom.
     pub(crate) fn is_ending(&self) -> bool {
         self.alert.cure == ENDING_HINT
+    }
+
+    /// Returns whether it is about a preview. It then never fires, and only that preview's status lists it.
+    pub fn is_of_preview(&self, view: &View) -> bool {
+        view.preview(&self.alert.object.namespace).is_some()
     }
 
     pub fn is_critical(&self) -> bool {

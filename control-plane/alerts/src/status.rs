@@ -26,7 +26,7 @@ use crate::open_alerts::OpenAlert;
 /// Who asks about which part of the cluster.
 pub struct StatusQuestion<'a> {
     pub view: &'a View,
-    /// `None` for all namespaces.
+    /// `None` for all namespaces except previews.
     pub namespace: Option<&'a str>,
     /// Whether the user may get an object, or list a collection if the key has no name.
     pub may_read: &'a dyn Fn(&Key) -> bool,
@@ -45,10 +45,7 @@ impl<'a> StatusQuestion<'a> {
         alerts.extend(grants::unconfined(self));
         alerts.extend(open_ports::all(self));
 
-        let mut problems = causes::problems(self, alerts, &workloads);
-        if self.namespace.is_none() {
-            problems.retain(|problem| self.view.preview(&problem.object.namespace).is_none());
-        }
+        let problems = causes::problems(self, alerts, &workloads);
         let may_list_pods = self.may_list(PODS, self.namespace.unwrap_or_default());
         if !may_list_pods && !self.may_list_any_pods() {
             unchecked.push("applications were not checked, because you may not list their pods".to_owned());
@@ -84,7 +81,8 @@ impl<'a> StatusQuestion<'a> {
     /// Returns the objects that are asked about, may be read, and are not being deleted.
     fn objects(&self, resource: &Resource) -> Vec<&'a Object> {
         let may_read_all = self.may_list(resource.clone(), self.namespace.unwrap_or_default());
-        let objects = self.view.objects(resource, self.namespace).map(|object| &**object);
+        let is_asked = |it: &&Object| self.namespace.is_some() || self.view.preview(it.key.namespace()).is_none();
+        let objects = self.view.objects(resource, self.namespace).map(|object| &**object).filter(is_asked);
 
         objects.filter(|it| !it.meta.is_terminating() && (may_read_all || (self.may_read)(&it.key))).collect()
     }

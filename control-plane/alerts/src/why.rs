@@ -94,7 +94,8 @@ impl<'a> WhyQuestion<'a> {
         let is_failure = |open: &&OpenAlert| is_site_alert(&open.alert.name) && !open.is_planned && !open.is_ending();
         for open in self.alerts.iter().filter(is_failure) {
             let key = open.alert.object.key();
-            let is_near = self.key.resource == NODES || key.namespace() == self.key.namespace();
+            let is_near =
+                self.key.resource == NODES && !open.is_of_preview(self.view) || key.namespace() == self.key.namespace();
             let is_visible = is_near && (self.may_read)(&key) && self.may_list_pods(key.namespace());
             let Some(route) = self.view.object(&key).filter(|_| is_visible) else { continue };
 

@@ -74,6 +74,9 @@ pub(super) fn problems(
 
     let unreported = unreported_workloads(question, workloads, &alerts);
     alerts.extend(unreported);
+
+    // This precedes the grouping, so that a preview neither hides another problem nor adds to its severity.
+    alerts.retain(|open| question.namespace == Some(open.alert.object.namespace.as_str()) || !open.is_of_preview(view));
     let planned = planned::take_problems(question, &mut alerts);
     escalate_outages(question, workloads, &mut alerts);
 

@@ -387,7 +387,7 @@ fn an_ingress_of_a_class_that_nobody_serves_has_no_url_and_is_a_problem_at_once(
 }
 
 #[test]
-fn a_broken_preview_has_no_alert() {
+fn a_broken_preview_has_no_alert_and_is_a_problem_only_in_its_own_namespace() {
     let labels = json!({copepod_api::previews::PARENT_LABEL: "staging"});
     let mark = object("Namespace", "shop", json!({"metadata": {"labels": labels}}));
     let view = crate::tests::view(vec![mark, crashing("a")]);
@@ -395,8 +395,16 @@ fn a_broken_preview_has_no_alert() {
     let mut ledger = AlertLedger::default();
     for now in [at(0), at(3600)] {
         let (found, planned) = (symptoms(&view, now), crate::PlannedWork::of(&view, &[], now));
-        assert!(!found.is_empty());
-        assert_eq!(OpenAlert::evaluate(&mut ledger, &view, found, &planned, now), []);
+        let open = OpenAlert::evaluate(&mut ledger, &view, found, &planned, now);
+        assert!(open.iter().all(|open| !open.is_firing && open.alert.since == at(0)), "{open:?}");
+        assert!(ledger.alerts.is_empty());
+
+        let status = |namespace| {
+            StatusQuestion { view: &view, namespace, may_read: &|_| true, now }.answer(open.clone(), Vec::new())
+        };
+        assert_eq!([None, Some("staging")].map(|namespace| status(namespace).verdict), [StatusVerdict::Ok; 2]);
+        assert_eq!([None, Some("shop")].map(|namespace| status(namespace).applications.len()), [0, 1]);
+        assert_ne!(status(Some("shop")).verdict, StatusVerdict::Ok);
+        assert_eq!(names(&status(Some("shop"))), [["KubePodCrashLooping"]]);
     }
-    assert!(ledger.alerts.is_empty());
 }

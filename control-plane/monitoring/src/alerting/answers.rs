@@ -128,7 +128,7 @@ impl ClusterAlerts {
         let sees_servers = may_read(&Key::new(NODES, "", ""));
         let mut answer = json!({
             "alerts": alerts,
-            "pending": pending.iter().filter(|open| !open.is_planned).count(),
+            "pending": pending.iter().filter(|open| !open.is_planned && !open.is_of_preview(view)).count(),
             "partial": !sees_servers || !may_read(&Key::new(PODS, namespace, "")),
             "namespaceMissing": is_missing(view, namespace, may_read),
             "hasLeader": self.has_leader(),
