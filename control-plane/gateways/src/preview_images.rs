@@ -1,36 +1,67 @@
 //! The registries from which a preview may pull.
 //!
 //! A node connects to the host in an image's name, outside the preview's boundary. It also follows that host's
-//! redirects. So a pull request cannot choose the host: it must be a large public registry, or one that the parent uses.
+//! redirects. So a pull request cannot choose the host: it must be a large public registry, or one that the parent uses
+//! or lists.
 
 use copepod_api::{
+    Key,
     compose::pod_template,
     json::{find_text, list_at, map_at},
     k8s_openapi::api::core::v1::Secret,
     previews::PreviewMark,
     pushed_images::{PLACEHOLDER_REGISTRY, complete_name},
     registry_logins::{LOGIN_KEY, is_registry_login},
-    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, SECRETS, STATEFUL_SETS},
+    resource::{CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, NAMESPACES, PODS, SECRETS, STATEFUL_SETS},
 };
 use copepod_store::View;
 use serde_json::Value;
+
+/// The annotation of a parent with further registries for its previews, separated by commas.
+pub const REGISTRIES_ANNOTATION: &str = "copepod.io/preview-registries";
 
 const ALWAYS_ADMITTED: [&str; 4] = ["docker.io", "ghcr.io", "quay.io", PLACEHOLDER_REGISTRY];
 
 /// Checks that a node may connect to the registry of an image for a preview. The error says what to change.
 pub fn admit_image(view: &View, mark: PreviewMark<'_>, image: &str) -> Result<(), String> {
     let registry = registry_of(image);
+    // The refusal puts the registry into a command for an administrator.
+    if !is_registry_host(&registry) {
+        return Err(format!("the image name {image:?} has an invalid registry; correct it"));
+    }
+
+    let parent = view.object(&Key::new(NAMESPACES, "", mark.parent));
+    let annotation = parent.and_then(|parent| parent.meta.annotations.get(REGISTRIES_ANNOTATION));
+    let mut listed = listed_registries(annotation.unwrap_or_default()).unwrap_or_default();
     if ALWAYS_ADMITTED.contains(&registry.as_str())
+        || listed.contains(&registry)
         || runs_from(view, mark.parent, &registry)
         || has_login(view, mark.parent, &registry)
     {
         return Ok(());
     }
+
+    listed.push(registry.clone());
     Err(format!(
-        "a preview cannot pull {image}, because the namespace {0} does not use {registry}; choose another image, \
-         or allow that registry with `copepod image login {registry} -n {0}`",
-        mark.parent
+        "a preview cannot pull {image}, because the namespace {0} does not use {registry}; choose another image, or \
+         have an administrator run `copepod annotate namespace/{0} --overwrite {REGISTRIES_ANNOTATION}={1}`",
+        mark.parent,
+        listed.join(",")
     ))
+}
+
+/// Parses the value of [`REGISTRIES_ANNOTATION`].
+pub fn listed_registries(annotation: &str) -> Result<Vec<String>, String> {
+    let items = annotation.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let hosts = Vec::from_iter(items.map(str::to_ascii_lowercase));
+
+    match hosts.iter().find(|host| !is_registry_host(host)) {
+        Some(invalid) => Err(format!(
+            "the annotation {REGISTRIES_ANNOTATION} must list the hosts of registries, such as \
+             registry.example.org,example.net:5000, not {invalid:?}"
+        )),
+        None => Ok(hosts),
+    }
 }
 
 /// Returns the images of all containers and image volumes of a pod or a template.
@@ -38,6 +69,12 @@ pub fn images_of(pod: &Value) -> impl Iterator<Item = &str> {
     let lists = ["spec.initContainers", "spec.containers", "spec.ephemeralContainers"];
     let containers = lists.into_iter().flat_map(|list| list_at(pod, list)).filter_map(|it| find_text(it, "image"));
     containers.chain(list_at(pod, "spec.volumes").iter().filter_map(|volume| find_text(volume, "image.reference")))
+}
+
+/// Returns whether a text is the host of a registry, with an optional port, as it is written in an image's name.
+fn is_registry_host(text: &str) -> bool {
+    (text == "localhost" || text.contains(['.', ':']))
+        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-.:[]".contains(letter))
 }
 
 fn registry_of(image: &str) -> String {

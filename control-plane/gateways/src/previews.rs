@@ -11,12 +11,12 @@ use copepod_api::{
     previews::{HOST_VARIABLE, PASSWORD_KEY, PreviewMark, SETTINGS_NAME, VISITOR},
     resource::{INGRESSES, NAMESPACES, SECRETS},
 };
-use copepod_routes::{AuthFile, BasicAuth, RouteAction};
+use copepod_routes::{AuthFile, BasicAuth, ListenerProtocol, RouteAction};
 use copepod_store::View;
 use sha2::{Digest, Sha256};
 
 use crate::{
-    attachments::parent_key,
+    attachments::{attachments_of, parent_key},
     index,
     ingress_annotations::IngressOptions,
     ingress_outline::IngressOutline,
@@ -162,6 +162,13 @@ fn route_hosts(view: &View, object: &Object) -> Result<Vec<String>, String> {
         if parent_key(parent, namespace).and_then(|key| known.of(&key)).is_none() {
             return Err(format!("{OWN_GATEWAY}, and it does not serve the parent {}", parent.name));
         }
+    }
+
+    // The gateway redirects plain requests, so they would never reach the backends.
+    let mut protocols = Vec::new();
+    attachments_of(&mut known, object, |_, attachment| protocols.extend(attachment.listener.protocol()));
+    if route.services().next().is_some() && !protocols.is_empty() && !protocols.contains(&ListenerProtocol::Https) {
+        return Err("a preview is served only over HTTPS; attach the route to an HTTPS listener".to_owned());
     }
 
     let mut namespaces = route.services().filter_map(|service| service.namespace.as_deref());

@@ -199,11 +199,11 @@ impl Proxy {
             *response.status_mut() = StatusCode::NO_CONTENT;
             return Ok(Some(response));
         }
-        // A host with a certificate never asks for the password in plain text, whatever its routes say.
-        if routed.has_imposed_login() && !routed.caller.is_https && routed.routes.certificate.is_some() {
+        let awaits_login = routed.has_imposed_login() && !routed.redirect().is_some_and(Redirect::is_to_https_only);
+        // The password is never requested or accepted in plain text, whatever the route says.
+        if awaits_login && !routed.caller.is_https {
             return redirects::to_https(request, routed).map(Some);
         }
-        let awaits_login = routed.has_imposed_login() && !routed.redirect().is_some_and(Redirect::is_to_https_only);
         if !awaits_login && let Some(answer) = redirect_answer(request, routed) {
             return answer.map(Some);
         }

@@ -8,7 +8,7 @@ use copepod_routes::{AuthFile, RouteAction};
 
 use super::*;
 use crate::{
-    preview_images::{admit_image, images_of},
+    preview_images::{REGISTRIES_ANNOTATION, admit_image, images_of},
     previews::{admit_hosts, admit_route},
 };
 
@@ -146,7 +146,20 @@ fn admission_says_what_a_route_of_a_preview_must_change() {
     }
 
     let web = json!({"name": "web", "port": 80});
+    assert!(refusal(&mut cluster, HTTP_ROUTES, at_front(&[HOST], web.clone())).contains("to an HTTPS listener"));
+
+    let mut secure = http("secure", "", "All");
+    (secure["port"], secure["protocol"]) = (json!(443), json!("HTTPS"));
+    secure["tls"] = json!({"certificateRefs": [{"name": "front"}]});
+    cluster.put(GATEWAYS, "default", "front", gateway(json!([http("all", "", "All"), secure])));
+    let plain = json!({"name": "front", "namespace": "default", "sectionName": "all"});
+    let plain = route(plain, &[HOST], "/", web.clone());
+    let mut redirect = plain.clone();
+    redirect["spec"]["rules"] =
+        json!([{"filters": [{"type": "RequestRedirect", "requestRedirect": {"scheme": "https"}}]}]);
     for (object, expected) in [
+        (plain, "to an HTTPS listener"),
+        (redirect, "admitted"),
         (at_front(&[HOST], web.clone()), "admitted"),
         (at_front(&[], web.clone()), "not every host"),
         (at_front(&[HOST], json!({"name": "web", "namespace": "default"})), "to the namespace default"),
@@ -199,4 +212,23 @@ fn a_preview_pulls_only_from_public_registries_and_those_of_its_parent() {
 
     let spec = json!({"ephemeralContainers": [{"image": "a"}], "volumes": [{"image": {"reference": "b"}}, {}]});
     assert_eq!(Vec::from_iter(images_of(&json!({"spec": spec}))), ["a", "b"]);
+}
+
+#[test]
+fn the_command_in_a_refusal_allows_the_registry_and_keeps_the_others() {
+    let mut cluster = with_preview();
+    let admit = |cluster: &Cluster, image| admit_image(&cluster.view, cluster.view.preview("pr").unwrap(), image);
+
+    for (image, list) in [("a.test/app", "a.test"), ("B.test:5000/app:1", "a.test,b.test:5000")] {
+        let command = format!("`copepod annotate namespace/staging --overwrite copepod.io/preview-registries={list}`");
+        assert!(admit(&cluster, image).unwrap_err().ends_with(&command), "{image}");
+
+        cluster.put(NAMESPACES, "", "staging", json!({"metadata": {"annotations": {REGISTRIES_ANNOTATION: list}}}));
+        assert_eq!([admit(&cluster, image), admit(&cluster, "a.test/other")], [Ok(()), Ok(())]);
+    }
+
+    assert!(admit(&cluster, "a.test:25/app").is_err());
+    for image in ["c.test,d.test/app", "c.test;reboot/app"] {
+        assert!(admit(&cluster, image).unwrap_err().contains("invalid registry"), "{image}");
+    }
 }

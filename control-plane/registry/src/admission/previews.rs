@@ -6,9 +6,13 @@
 
 mod mark;
 
+use std::collections::BTreeSet;
+
 use copepod_api::{
     StatusResult,
     backups::{BACKUP_ANNOTATION, BACKUP_NOT_NEEDED},
+    ingress,
+    k8s_openapi::api::networking::v1::Ingress,
     previews::{PARENT_LABEL, PreviewMark},
     resource::{
         CRON_JOBS, ENDPOINT_SLICES, ENDPOINTS, INGRESSES, NAMESPACES, PERSISTENT_VOLUME_CLAIMS, POD_DISRUPTION_BUDGETS,
@@ -21,6 +25,7 @@ use copepod_gateways::{
     previews::admit_route,
 };
 use copepod_store::View;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{AdmissionPlugin, NONE, ObjectWrite, pod_security, served_routes};
@@ -79,6 +84,8 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -
 
     if write.is_of(&PODS) && parent_label(object).is_none() {
         set_field(object, ["metadata", "labels", PARENT_LABEL], json!(mark.parent));
+    } else if write.is_of(&INGRESSES) {
+        add_tls(object);
     } else if write.is_of(&CRON_JOBS) {
         set_field(object, ["spec", "suspend"], json!(true));
     } else if write.is_of(&PERSISTENT_VOLUME_CLAIMS) {
@@ -91,6 +98,20 @@ fn mutate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &mut Value) -
         json::set(spec, "unhealthyPodEvictionPolicy", "AlwaysAllow");
     }
     Ok(())
+}
+
+/// Requests a certificate for the hosts that have none, because the gateway serves a preview only over HTTPS.
+fn add_tls(object: &mut Value) {
+    let Ok(typed) = Ingress::deserialize(&*object) else { return };
+    let secured: BTreeSet<String> = ingress::tls_hosts(&typed).into_values().flatten().collect();
+    let mut missing = ingress::hosts(&typed);
+    missing.retain(|host| !host.is_empty() && !secured.contains(host));
+
+    if !missing.is_empty() {
+        let mut entries = list_at(object, "spec.tls").to_vec();
+        entries.push(json!({"hosts": missing}));
+        set_field(object, ["spec", "tls"], entries.into());
+    }
 }
 
 fn validate(txn: &mut WriteTxn<'_>, write: &ObjectWrite<'_>, object: &Value) -> StatusResult<()> {

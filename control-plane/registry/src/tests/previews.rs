@@ -112,6 +112,39 @@ fn a_preview_has_no_way_around_its_boundary() {
 }
 
 #[test]
+fn every_host_of_a_preview_gets_a_certificate() {
+    let mut cluster = preview();
+    let class = json!({"metadata": {"name": "copepod"}, "spec": {"controller": "copepod.io/gateway"}});
+    cluster.create("ingressclasses", class).unwrap();
+
+    let spec = json!({"ingressClassName": "copepod", "rules": [{"host": "pr-1.p.test"}]});
+    let created = create_as_editor(&mut cluster, "ingresses", json!({"metadata": {"name": "a"}, "spec": spec}));
+    let first = json!({"hosts": ["pr-1.p.test"]});
+    assert_eq!(created.unwrap()["spec"]["tls"], json!([first]));
+
+    let rules = json!([{"host": "pr-1.p.test"}, {"host": "api-pr-1.p.test"}]);
+    let changed = cluster.merge("ingresses/a", json!({"spec": {"rules": rules}})).unwrap();
+    assert_eq!(changed["spec"]["tls"], json!([first, {"hosts": ["api-pr-1.p.test"]}]));
+
+    let for_all = json!([{"secretName": "own"}]);
+    assert_eq!(cluster.merge("ingresses/a", json!({"spec": {"tls": for_all}})).unwrap()["spec"]["tls"], for_all);
+}
+
+#[test]
+fn a_parent_lists_registries_by_their_hosts() {
+    let allow = |list: &str| {
+        let patch = json!({"metadata": {"annotations": {"copepod.io/preview-registries": list}}});
+        Fixture::new().merge("namespaces/default", patch)
+    };
+    for list in ["", "a.test", "a.test, B.test:5000,10.0.0.1,[::1]:5000,localhost"] {
+        allow(list).unwrap();
+    }
+    for list in ["*", "*.test", "true", "https://a.test", "a.test/team", "a.test b.test"] {
+        assert!(refusal(allow(list)).contains("hosts of registries"), "{list}");
+    }
+}
+
+#[test]
 fn the_pods_of_a_preview_keep_its_label_and_yield_to_others() {
     let mut cluster = preview();
     let created = cluster.create("pods", pod("a")).unwrap();

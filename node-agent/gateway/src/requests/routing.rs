@@ -73,7 +73,7 @@ impl<'a> RoutedRequest<'a> {
     /// For routes that are served over HTTPS only.
     pub fn hsts(&self) -> Option<&'a HeaderValue> {
         let has_no_plain = self.action.source.redirect.as_ref().is_some_and(|redirect| redirect.is_for_plain_requests);
-        self.port.hsts.as_ref().filter(|_| has_no_plain && self.caller.is_https)
+        self.port.hsts.as_ref().filter(|_| (has_no_plain || self.has_imposed_login()) && self.caller.is_https)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Protects the mark of a preview's Namespace, and checks the annotation with which a parent allows previews.
+//! Protects the mark of a preview's Namespace, and checks the annotations with which a parent allows previews.
 
 use copepod_api::{
     Gate,
@@ -6,7 +6,10 @@ use copepod_api::{
     previews::{DOMAIN_ANNOTATION, EXPIRY_ANNOTATION, HOST_ANNOTATION, PARENT_LABEL, PREVIEW_WRITER, PreviewMark},
     validation::names::dns_subdomain,
 };
-use copepod_gateways::previews::admit_hosts;
+use copepod_gateways::{
+    preview_images::{REGISTRIES_ANNOTATION, listed_registries},
+    previews::admit_hosts,
+};
 use copepod_store::View;
 use serde_json::Value;
 
@@ -35,6 +38,10 @@ pub(super) fn check(view: &View, write: &ObjectWrite<'_>, namespace: &Value) -> 
         if parent.is_some() {
             return Err(format!("a preview cannot have previews; remove the annotation {DOMAIN_ANNOTATION}"));
         }
+    }
+
+    if is_changed(ANNOTATIONS, REGISTRIES_ANNOTATION) {
+        listed_registries(new(ANNOTATIONS, REGISTRIES_ANNOTATION).unwrap_or_default())?;
     }
 
     let user = &write.request.user;

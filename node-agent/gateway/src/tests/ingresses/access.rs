@@ -343,12 +343,10 @@ async fn a_preview_answers_only_with_its_password_and_never_learns_it() {
         (&["permanent-redirect=https://b.test/"], "301 https://b.test/"),
         (&["allowlist-source-range=127.0.0.1"], "web /"),
     ] {
-        site.apply("main", ingress("a.test / web", annotations)).await;
-        assert_eq!(site.get("a.test/").await, "401", "{annotations:?}");
+        site.apply("main", with_tls(ingress("a.test / web", annotations))).await;
 
         for (pair, expected) in [("preview:wrong", "401"), ("preview:right", expected)] {
-            let asked = request("GET /", "a.test", &[&password(pair)], "");
-            let answer = ask_on(site.gateway.connect().await, &asked).await;
+            let answer = site.ask_tls("a.test/", &[&password(pair)], None).await;
             assert_eq!(outcome(&answer), expected, "{annotations:?}");
             assert!(!answer.contains(&BASE64_STANDARD.encode(pair)), "{answer}");
         }
@@ -357,8 +355,8 @@ async fn a_preview_answers_only_with_its_password_and_never_learns_it() {
     let moved = "HTTP/1.1 302 Found\r\nlocation: /in\r\ncontent-length: 0\r\n\r\n";
     site.service("moving", &[crate::tests::pods::pod_by(|_| moved.to_owned()).await]);
     let quoting = ["proxy-redirect-from=/in", "proxy-redirect-to=/seen/$http_authorization"];
-    site.apply("main", ingress("a.test / moving", &quoting)).await;
-    assert_eq!(outcome(&site.ask("a.test/", &[&password("preview:right")]).await), "302 /seen/");
+    site.apply("main", with_tls(ingress("a.test / moving", &quoting))).await;
+    assert_eq!(outcome(&site.ask_tls("a.test/", &[&password("preview:right")], None).await), "302 /seen/");
 
     for annotations in [
         &[][..],
@@ -367,8 +365,17 @@ async fn a_preview_answers_only_with_its_password_and_never_learns_it() {
         &["permanent-redirect=https://b.test/"],
         &["temporal-redirect=https://b.test/"],
     ] {
-        site.apply("main", with_tls(ingress("a.test / web", annotations))).await;
-        assert_eq!(site.get("a.test/?a").await, "308 https://a.test/?a", "{annotations:?}");
+        let plain = ingress("a.test / web", annotations);
+        for object in [plain.clone(), with_tls(plain)] {
+            site.apply("main", object).await;
+            for headers in [&[][..], &[&*password("preview:right")], &["x-forwarded-proto: https"]] {
+                assert_eq!(outcome(&site.ask("a.test/?a", headers).await), "308 https://a.test/?a", "{annotations:?}");
+            }
+
+            site.gateway.state.challenges.insert("token".to_owned(), Arc::new("token.thumbprint".to_owned()));
+            site.gateway.serve().await;
+            assert!(site.ask("a.test/.well-known/acme-challenge/token", &[]).await.ends_with("token.thumbprint"));
+        }
         assert_eq!(outcome(&site.ask_tls("a.test/", &[], None).await), "401", "{annotations:?}");
     }
 }
