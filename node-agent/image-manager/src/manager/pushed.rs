@@ -3,6 +3,7 @@
 //! Blobs come from other nodes, through the leader: no agent dials another.
 
 mod needed;
+mod previews;
 mod pulled;
 
 use std::{
@@ -172,7 +173,9 @@ impl NodePushedImages {
             let key = |place: &AssignedObjectKey| Key::new(PUSHED_IMAGES, &*place.namespace, &*place.name);
             view.all().map(|(place, image)| (key(place), image)).collect()
         };
+        let mut previews = previews::KnownPreviews::default();
         loop {
+            self.remove_deleted_previews(&mut previews).await;
             let told = images(&self.view.current());
             let mut has_failed = false;
             for (key, image) in &told {
@@ -186,7 +189,8 @@ impl NodePushedImages {
             self.sweep(GRACE).await;
             let pause = if has_failed { retry } else { SWEEP_INTERVAL };
             retry = if has_failed { RETRY.after(retry) } else { RETRY.first };
-            let _ = tokio::time::timeout(pause, self.view.until(|view| images(view) != told)).await;
+            let has_changed = |view: &NodeView| images(view) != told || previews.is_outdated(view);
+            let _ = tokio::time::timeout(pause, self.view.until(has_changed)).await;
 
             for (key, image) in told.iter().filter(|(_, image)| image.is_pulled()) {
                 self.drop_pulled(key.namespace(), image).await;

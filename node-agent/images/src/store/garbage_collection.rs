@@ -99,6 +99,11 @@ impl Store {
         })
     }
 
+    /// Removes the blobs and layers that belong to no image.
+    pub(crate) fn collect_orphans(&self) -> Result<ImageGcResult, ImageError> {
+        self.collect(PARTIAL_AGE_MAX, |images, _| (images, Vec::new()))
+    }
+
     /// Removes images that no container uses, the longest unused first, until `request` is satisfied. Images that were
     /// imported or built on this machine stay, since no registry could serve them again.
     pub fn collect_unused(&self, request: &ImageGcRequest) -> Result<ImageGcResult, ImageError> {

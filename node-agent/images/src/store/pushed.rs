@@ -551,6 +551,21 @@ impl PushedBlobs {
         lock(&self.written_at).is_some_and(|at| at.elapsed() < period)
     }
 
+    /// Removes the blobs of a deleted namespace without a grace period, and the unpacked layers that no other image has.
+    /// It does nothing once a new namespace of the same name has begun a push.
+    pub fn remove_namespace(&self, namespace: &str, uid: &str) -> Result<(), ImageError> {
+        let dir = self.directory(namespace)?;
+        let alone = lock(&self.needed_at);
+        let files = children(&dir);
+        if files.is_empty() || fs::read(dir.with_extension(UID)).is_ok_and(|known| known != uid.as_bytes()) {
+            return Ok(());
+        }
+        files.iter().try_for_each(|path| remove_file(path))?;
+        drop(alone);
+
+        self.store.collect_orphans().map(drop)
+    }
+
     /// Removes the blobs that no push and none of these images has needed for the time of `grace`.
     pub fn sweep(&self, images: &[(String, Digest)], now: Instant, grace: Duration) -> Result<(), ImageError> {
         let mut needed = BTreeSet::new();

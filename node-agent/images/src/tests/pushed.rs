@@ -307,6 +307,29 @@ fn the_inventory_has_the_layers_of_sealed_images_which_are_not_read_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn a_removed_namespace_leaves_only_the_layers_of_others() {
+    let (laptop, (node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
+    let (kept, removed) = (laptop.image("app:1", &["file a 1"]), laptop.image("app:2", &["file a 1", "file b 2"]));
+    for (namespace, image) in [("staging", &kept), ("preview", &removed)] {
+        blobs.admit(namespace, "second", &[]).unwrap();
+        push(&laptop, image, &blobs, namespace).unwrap();
+        blobs.unpack(namespace, &image.manifest, "it").unwrap();
+    }
+
+    blobs.remove_namespace("preview", "first").unwrap();
+    assert!(blobs.is_sealed("preview", &removed.manifest), "its successor has pushed");
+
+    blobs.remove_namespace("preview", "second").unwrap();
+    assert_eq!(fs::read_dir(node.path("images/pushed/n1/preview")).unwrap().count(), 0);
+    let is_stored = |layer: &crate::Layer| {
+        [node.store.blob_path(&layer.blob).exists(), node.store.layer_dir(&layer.diff_id).exists()]
+    };
+    assert_eq!(Vec::from_iter(removed.layers.iter().map(is_stored)), [[true; 2], [false; 2]]);
+    assert!(blobs.is_sealed("staging", &kept.manifest));
+}
+
+#[test]
 fn a_linked_image_belongs_to_its_new_namespace_and_outlives_the_source() {
     let (laptop, (_node, blobs)) = (ImageFixture::new(), node(PushLimits::default()));
     let [image, other] = ["1", "2"].map(|tag| laptop.image(&format!("app:{tag}"), &[&format!("file app {tag}")]));
