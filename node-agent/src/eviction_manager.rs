@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use copepod_api::{CollectMap, Quantity, Timestamp, previews::POD_PRIORITY};
+use copepod_api::{CollectMap, Quantity, Timestamp};
 use copepod_cluster_client::EventRecorder;
 use copepod_host::{
     Host, NodeInfo,
@@ -104,7 +104,7 @@ impl EvictionManager<'_> {
         self.events.of_node("Warning", "EvictionThresholdMet", message);
 
         let verdict = eviction_failure(&running.pod, starved, victim, used_by);
-        let grace_seconds = match starved.is_hard || victim.priority <= POD_PRIORITY {
+        let grace_seconds = match starved.is_hard || victim.is_of_preview {
             true => Some(AT_ONCE_SECONDS),
             false => {
                 let max = self.settings.eviction_max_pod_grace_period;

@@ -61,6 +61,11 @@ pub fn is_static(pod: &Pod) -> bool {
     annotation(pod, CONFIG_SOURCE) == Some("file")
 }
 
+/// Whether a pod belongs to a preview. The servers give this label to all such pods, and to no others.
+pub fn is_of_preview(pod: &Pod) -> bool {
+    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(copepod_api::previews::PARENT_LABEL))
+}
+
 /// Whether a pod only shows a static pod in the API.
 pub fn is_mirror(pod: &Pod) -> bool {
     annotation(pod, MIRROR_POD_ANNOTATION).is_some()

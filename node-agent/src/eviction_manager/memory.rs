@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use copepod_api::previews::POD_PRIORITY;
 use copepod_host::{
     NodeInfo, cgroup_parent,
     eviction::{
@@ -215,7 +214,7 @@ impl MemoryWatch {
             let Some(measured) = pod.containers.iter().find(|it| it.name == *container) else { continue };
 
             let initial = initial_oom_score(node, &running.pod, &wanted);
-            let goes_first = pod.priority <= POD_PRIORITY || victim == Some(pod_uid.as_str());
+            let goes_first = pod.is_of_preview || victim == Some(pod_uid.as_str());
             let usual = if goes_first { 0 } else { self.usual.of(pod_uid, container) };
             let score = oom_score_adj(usual, total);
             let lowered = (score < initial).then_some((score, oom_score_adj(measured.used, total)));
@@ -269,6 +268,7 @@ fn pod_memory(running: &EvictablePod, used: Vec<(String, u64)>) -> PodMemory {
         uid: reference.uid.clone(),
         workload: running.workload(),
         priority: running.priority(),
+        is_of_preview: copepod_host::is_of_preview(pod),
         request: requested(spec::pod_resources(pod), "memory"),
         containers: containers.collect(),
     }

@@ -177,6 +177,7 @@ impl MeasuredPod {
         EvictionCandidate {
             uid,
             priority: self.running.priority(),
+            is_of_preview: copepod_host::is_of_preview(&self.running.pod),
             used,
             allowance,
             is_allowance_usual: false,

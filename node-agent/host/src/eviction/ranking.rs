@@ -9,8 +9,6 @@
 
 use std::cmp::Reverse;
 
-use copepod_api::previews::POD_PRIORITY;
-
 use super::StarvedResource;
 use crate::thresholds::EvictionSignal;
 
@@ -19,6 +17,7 @@ use crate::thresholds::EvictionSignal;
 pub struct EvictionCandidate {
     pub uid: String,
     pub priority: i32,
+    pub is_of_preview: bool,
     pub used: u64,
     /// The pod's request. For memory, it is the usual use if that is larger.
     pub allowance: u64,
@@ -40,7 +39,7 @@ pub fn victim<'a>(starved: &StarvedResource, candidates: &'a [EvictionCandidate]
     helpful.min_by_key(|candidate| {
         let excess = i128::from(candidate.used) - i128::from(candidate.allowance);
         // Previews go first, even if they stay within their requests.
-        (candidate.priority > POD_PRIORITY, excess <= 0, candidate.priority, Reverse(excess))
+        (!candidate.is_of_preview, excess <= 0, candidate.priority, Reverse(excess))
     })
 }
 
@@ -86,7 +85,7 @@ impl EvictionCandidate {
         }
 
         // A preview yields all its memory, because its replacement has no claim to it.
-        if self.priority <= POD_PRIORITY {
+        if self.is_of_preview {
             return self.used;
         }
 
@@ -115,9 +114,9 @@ mod tests {
         let mut candidates = Vec::new();
         for (uid, priority, used, allowance) in pods.iter().copied() {
             let (used, allowance) = (used * unit, allowance * unit);
-            let uid = uid.to_owned();
             candidates.push(EvictionCandidate {
-                uid,
+                uid: uid.to_owned(),
+                is_of_preview: uid == "preview",
                 priority,
                 used,
                 allowance,
@@ -136,10 +135,10 @@ mod tests {
 
     #[test]
     fn a_preview_goes_first_even_within_its_requests() {
-        let pods = [("greedy", 0, 800, 300), ("preview", POD_PRIORITY, 100, 200)];
-        for signal in [EvictionSignal::NodefsAvailable, EvictionSignal::MemoryAvailable] {
-            assert_eq!(order(signal, MIB, [100, 99], &pods), "preview greedy", "{}", signal.name());
-        }
+        let pods = [("greedy", 0, 800, 300), ("preview", 0, 100, 200), ("batch", i32::MIN, 100, 200)];
+
+        assert_eq!(order(EvictionSignal::NodefsAvailable, MIB, [100, 99], &pods), "preview greedy batch");
+        assert_eq!(order(EvictionSignal::MemoryAvailable, MIB, [100, 99], &pods), "preview greedy");
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub struct PodMemory {
     /// Identifies the pods that replace each other.
     pub workload: String,
     pub priority: i32,
+    pub is_of_preview: bool,
     /// The request of the pod as a whole, which replaces those of its containers.
     pub request: Option<u64>,
     /// The containers that are running.
@@ -118,6 +119,7 @@ impl UsualMemory {
         EvictionCandidate {
             uid: pod.uid.clone(),
             priority: pod.priority,
+            is_of_preview: pod.is_of_preview,
             used: pod.containers.iter().map(|container| container.used).sum(),
             allowance: allowance.max(requested),
             is_allowance_usual: requested == 0 || allowance > requested,

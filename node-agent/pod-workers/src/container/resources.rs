@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use copepod_api::{CollectMap, previews::POD_PRIORITY, quantity::Quantity};
-use copepod_host::{NodeInfo, machine};
+use copepod_api::{CollectMap, quantity::Quantity};
+use copepod_host::{NodeInfo, is_of_preview, machine};
 use copepod_interfaces::Resources;
 use copepod_pods::{QosClass, qos::amount, spec};
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
@@ -85,7 +85,7 @@ fn quota(cpu: Quantity) -> i64 {
 fn oom_score(pod: &Pod, wanted: &Container, machine_bytes: i64) -> i32 {
     const PROTECTED: i32 = -997;
     // A preview goes first, whatever it requests and whichever class it names.
-    if pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority <= POD_PRIORITY) {
+    if is_of_preview(pod) {
         return 1000;
     }
     if pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()) == Some("system-node-critical") {
@@ -143,12 +143,13 @@ mod tests {
         let amounts = json!({"cpu": "1", "memory": "1Gi"});
         let container = json!({"name": "a", "resources": {"requests": amounts, "limits": amounts}});
         for class in ["", "system-node-critical"] {
-            let score = |priority: i32| {
-                let spec = json!({"priorityClassName": class, "priority": priority, "containers": [container]});
-                let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+            let score = |label: &str| {
+                let spec = json!({"priorityClassName": class, "priority": i32::MIN, "containers": [container]});
+                let metadata = json!({"labels": {label: "staging"}});
+                let pod: Pod = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
                 oom_score(&pod, &spec::containers(&pod)[0], 4 << 30)
             };
-            assert_eq!([score(0), score(POD_PRIORITY)], [-997, 1000], "{class}");
+            assert_eq!([score("stage"), score(copepod_api::previews::PARENT_LABEL)], [-997, 1000], "{class}");
         }
     }
 
