@@ -265,3 +265,24 @@ fn several_copies_appear_together_or_not_at_all() {
     disk.volumes.copy(&pairs, true, false, &Vec::new, &|| Ok(())).unwrap();
     assert_eq!([disk.read("a"), disk.read("a2")], [Some("a".to_owned()), Some("changed".to_owned())]);
 }
+
+#[test]
+fn only_the_failed_copy_of_a_preview_is_tried_again_at_once() {
+    for is_for_preview in [false, true] {
+        let disk = Disk::new();
+        disk.volumes.create_with("a", true, |root| fs::write(root.join("file"), "rows")).unwrap();
+        let copy =
+            |users: &dyn Fn() -> Vec<String>| disk.volumes.copy(&[("a", "b")], true, is_for_preview, users, &|| Ok(()));
+
+        // The staged files vanish after the copy has begun.
+        let failing = || {
+            let _ = fs::remove_dir_all(disk.volumes.staging("b"));
+            Vec::new()
+        };
+        let error = copy(&failing).unwrap_err().to_string();
+        assert_eq!(error.contains("the next try is in"), !is_for_preview, "{error}");
+
+        assert_eq!(copy(&Vec::new).is_ok(), is_for_preview);
+        assert_eq!(disk.read("b").as_deref(), is_for_preview.then_some("rows"));
+    }
+}
