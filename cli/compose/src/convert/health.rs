@@ -31,6 +31,9 @@ const CHECK_RETRIES: u32 = 3;
 /// The default `progressDeadlineSeconds`. Half of it is always left for pulls and migrations.
 const DEADLINE_SECONDS: u64 = 600;
 
+/// A busy node needs some seconds to run the first check and report it, however short the interval is.
+const MIN_UNREADY_SECONDS: u64 = 10;
+
 /// The largest number that the fields of a probe or a Deployment accept.
 const FIELD_MAX: u64 = i32::MAX as u64;
 
@@ -125,19 +128,17 @@ pub(super) fn extend_deadlines(project: &mut Project) -> Checked {
     Ok(())
 }
 
-/// On Docker's schedule, the deciding check only starts after `unhealthy_after`. A rollback has to wait for its result.
+/// A rollback has to wait for the result of a slow check. On Docker's schedule, it only starts after `unhealthy_after`.
 fn allow_for_last_check(deployment: &mut Value) {
-    let probe = &deployment["spec"]["template"]["spec"]["containers"][0]["readinessProbe"];
-    let timeout = probe["timeoutSeconds"].as_u64().filter(|_| probe["initialDelaySeconds"].is_number());
     let limit = deployment["metadata"]["annotations"][MAX_UNREADY].as_str().and_then(|it| it.parse::<u64>().ok());
+    let Some(limit) = limit else { return };
 
-    if let Some((limit, timeout)) = limit.zip(timeout) {
-        set_field(
-            deployment,
-            ["metadata", "annotations", MAX_UNREADY],
-            (limit + timeout).min(FIELD_MAX).to_string().into(),
-        );
-    }
+    let probe = &deployment["spec"]["template"]["spec"]["containers"][0]["readinessProbe"];
+    let start = if probe["initialDelaySeconds"].is_number() { limit } else { 0 };
+    let result = start + probe["timeoutSeconds"].as_u64().unwrap_or_default();
+
+    let limit = limit.max(result).clamp(MIN_UNREADY_SECONDS, FIELD_MAX);
+    set_field(deployment, ["metadata", "annotations", MAX_UNREADY], limit.to_string().into());
 }
 
 /// Returns the services in a service's pod, and all that they depend on, directly or indirectly.

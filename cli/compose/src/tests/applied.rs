@@ -203,13 +203,19 @@ fn a_build_becomes_arguments_and_a_new_push_runs_a_job_again() {
 }
 
 #[test]
-fn failure_action_asks_for_a_rollback() {
-    let all = web(
-        "deploy: {update_config: {failure_action: rollback}}, healthcheck: {test: a, interval: 2s, start_period: 4s}",
-        "",
-    );
-    let expected = json!({"copepod.io/auto-rollback": "true", "copepod.io/max-unready-seconds": "10"});
-    assert_eq!((&all["Deployment/web"]["metadata"]["annotations"], &all["warnings"]), (&expected, &json!([])));
+fn failure_action_asks_for_a_rollback_once_a_check_could_have_passed() {
+    for (check, seconds) in [
+        ("interval: 4s, timeout: 3s, start_period: 4s", "16"),
+        ("interval: 2s", "30"),
+        ("interval: 1s, timeout: 1s, retries: 1", "10"),
+    ] {
+        let keys =
+            format!("deploy: {{update_config: {{failure_action: rollback}}}}, healthcheck: {{test: a, {check}}}");
+        let all = web(&keys, "");
+
+        let expected = json!({"copepod.io/auto-rollback": "true", "copepod.io/max-unready-seconds": seconds});
+        assert_eq!((&all["Deployment/web"]["metadata"]["annotations"], &all["warnings"]), (&expected, &json!([])));
+    }
 }
 
 fn db(live: &[Value], tag: &str, keys: &str) -> Value {
