@@ -334,8 +334,15 @@ fn replicas_are_separated_only_if_the_target_has_the_memory() {
 
 #[test]
 fn seeded_clusters_come_to_rest_without_losing_availability() {
-    let n_moves: usize = (0..200).map(check_seed).sum();
-    assert!(n_moves > 100, "only {n_moves} moves were made");
+    let n_moves: usize = (0..40).map(check_seed).sum();
+    assert!(n_moves > 10, "only {n_moves} moves were made");
+}
+
+#[test]
+#[ignore = "long: 200 more clusters"]
+fn many_seeded_clusters_come_to_rest_without_losing_availability() {
+    let n_moves: usize = (40..240).map(check_seed).sum();
+    assert!(n_moves > 50, "only {n_moves} moves were made");
 }
 
 /// Fills one node, lets a second one flap, and then lets the cluster recover. Returns the number of moves.

@@ -126,7 +126,7 @@ fn old_copy(machine: &UserMachine) -> Option<String> {
 }
 
 #[test]
-#[ignore = "needs root, cluster, losetup, mkfs.ext4, pgrep, systemd, postgresql"]
+#[ignore = "long: backs up a gigabyte four times; needs root, cluster, losetup, mkfs.ext4, pgrep, systemd, postgresql"]
 fn a_database_grows_to_95_percent_through_backups_and_ten_releases() {
     let machine = UserMachine::install(SIZE);
     let inbox = open_inbox(&machine);

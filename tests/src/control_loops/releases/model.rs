@@ -1,6 +1,6 @@
 //! Compares the pods of a Compose project with a reference model, after each step of random sequences.
 //!
-//! A step runs complete rollouts in unoptimised code, so sequences are short unless `COPEPOD_LONG` is set.
+//! A step runs complete rollouts in unoptimised code, so sequences are few and short unless `COPEPOD_LONG` is set.
 //! `COPEPOD_MODEL_SEED` replays one sequence.
 
 mod builds;
@@ -26,7 +26,8 @@ use product::{PlantedBug, Product};
 use rules::Model;
 use steps::{Fault, TeamMember, TeamStep};
 
-const SEQUENCES: u64 = 500;
+const SEQUENCES: u64 = 60;
+const LONG_SEQUENCES: u64 = 500;
 
 /// The number of random steps after the first apply.
 const STEPS: usize = 6;
@@ -107,7 +108,7 @@ fn sequence(seed: u64) -> Vec<TeamStep> {
 /// Asserts that a bug shows at a step of the expected kind, in a sequence that passes without the bug.
 fn assert_found(bug: PlantedBug, is_expected: impl Fn(&TeamStep) -> bool) {
     let planted = Starts::new(Some(bug));
-    let seeds = (0..SEQUENCES).filter(|seed| sequence(*seed).iter().skip(1).any(&is_expected));
+    let seeds = (0..LONG_SEQUENCES).filter(|seed| sequence(*seed).iter().skip(1).any(&is_expected));
     let mut mismatches = seeds.filter_map(|seed| planted.first_mismatch(seed));
     let found = mismatches.find(|found| found.steps.last().is_some_and(&is_expected)).expect("the bug is found");
 
@@ -119,10 +120,11 @@ fn assert_found(bug: PlantedBug, is_expected: impl Fn(&TeamStep) -> bool) {
 #[test]
 fn the_product_runs_what_the_model_says() {
     let replayed = env::var("COPEPOD_MODEL_SEED").ok().map(|seed| seed.parse::<u64>().expect("the seed is a number"));
+    let n_sequences = if env::var_os("COPEPOD_LONG").is_some() { LONG_SEQUENCES } else { SEQUENCES };
     let start = Starts::new(None);
 
     let mut failed = Vec::new();
-    for seed in replayed.map_or(0..SEQUENCES, |seed| seed..seed + 1) {
+    for seed in replayed.map_or(0..n_sequences, |seed| seed..seed + 1) {
         let Some(Mismatch { steps, difference, .. }) = start.first_mismatch(seed) else { continue };
 
         println!("COPEPOD_MODEL_SEED={seed} replays this sequence:");

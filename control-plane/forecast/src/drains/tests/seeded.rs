@@ -20,29 +20,14 @@ struct Case {
 pub(crate) struct CaseDice(pub u64);
 
 #[test]
-fn the_plan_equals_the_outcome_for_seeds_0_to_49() {
+fn the_plan_equals_the_outcome() {
     check_seeds(0..50);
-}
-
-#[test]
-fn the_plan_equals_the_outcome_for_seeds_50_to_99() {
-    check_seeds(50..100);
-}
-
-#[test]
-fn the_plan_equals_the_outcome_for_seeds_100_to_149() {
-    check_seeds(100..150);
-}
-
-#[test]
-fn the_plan_equals_the_outcome_for_seeds_150_to_199() {
-    check_seeds(150..200);
 }
 
 #[test]
 #[ignore = "long: 2,000 more clusters"]
 fn the_plan_equals_the_outcome_for_many_seeds() {
-    check_seeds(200..2_200);
+    check_seeds(50..2_050);
 }
 
 fn check_seeds(seeds: Range<u64>) {

@@ -18,7 +18,7 @@ use rules::IdentityModel;
 
 use super::dice::SeededDice;
 
-const SEQUENCES: u64 = 200;
+const SEQUENCES: u64 = 40;
 const LONG_SEQUENCES: u64 = 5_000;
 
 /// With the two releases of the start, a project has no more than are kept.
@@ -140,6 +140,6 @@ fn the_model_finds_a_rollback_that_ignores_its_directory() {
         None => false,
     };
 
-    let seed = (0..SEQUENCES).find(is_found).expect("the bug is found");
+    let seed = (0..LONG_SEQUENCES).find(is_found).expect("the bug is found");
     assert!(Starts::new(None).first_violation(seed).is_none(), "seed {seed} also fails without the bug");
 }
