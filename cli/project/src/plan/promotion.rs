@@ -194,7 +194,12 @@ fn name_from_source(
     if name == own.label() {
         return Ok(None);
     }
-    if !facts.history(target, &name)?.as_ref().is_some_and(has_no_releases) {
+
+    // A first promotion whose migration has failed leaves releases, but no live one by which a clone is recognized.
+    let is_new = |history: &ReleaseHistory| {
+        history.live().is_none() && history.all().iter().all(|release| release.spec.images_from == source)
+    };
+    if !facts.history(target, &name)?.as_ref().is_some_and(is_new) {
         let problem =
             format!("this is the project {name} in {source}, but {name} in {target} may be another application");
         return Err(ProjectError::new(problem).hint(format!("to continue it, pass --project-name {name}")).into());

@@ -395,6 +395,22 @@ fn a_first_promotion_from_another_folder_has_the_name_of_the_source() {
 }
 
 #[test]
+fn a_first_promotion_from_another_folder_can_be_repeated_after_a_failed_migration() {
+    let retry = |images_from: &str| {
+        let mut cluster = deployed_from_folder();
+        let failed = cluster.build("shop", "a", &[pin("app-web", '1')], unnamed("/ci/checkout"));
+        failed.spec.images_from = images_from.into();
+        (failed.status.phase, failed.status.rolled_out_at) = (ReleasePhase::Failed, None);
+        cluster.promote("a", unnamed("/ci/checkout")).map(|promotion| promotion.project_name)
+    };
+
+    assert_eq!(retry("staging"), Ok(Some("app".into())));
+    for other in ["", "testing"] {
+        assert!(retry(other).unwrap_err().ends_with("app in shop may be another application"));
+    }
+}
+
+#[test]
 fn a_viewer_of_the_source_is_not_told_that_a_clone_has_no_release() {
     let cluster = Cluster { is_viewer: true, ..deployed_from_folder() };
     assert_eq!(cluster.outcome("a", unnamed("/ci/checkout")), "you may not read the releases of namespace staging");
