@@ -256,7 +256,9 @@ impl ProjectInput {
         let next = service_variables(&project, &host);
         let warnings = [self.inputs.notices.clone(), host.warnings()].concat();
         let report = match next {
-            Ok(next) if !is_lenient => self.report(&running, &next, machine, &host.into_recording()),
+            Ok(next) if !is_lenient => {
+                host.check_unstored(&next).and_then(|()| self.report(&running, &next, machine, &host.into_recording()))
+            }
             // The conversion reports this error with all the others.
             _ => Ok(VariableReport::default()),
         };
@@ -291,8 +293,9 @@ impl ProjectInput {
         let Some(name) = mistake.missing_variable().filter(|_| self.stored.is_preview()) else { return error };
 
         let command = self.stored.command(&format!("set {name}=VALUE"));
-        error
-            .hint(format!("a preview gets its parent's variables only when it is created; add this one with {command}"))
+        error.hint(format!(
+            "a preview gets its parent's stored variables only when it is created; add this one with {command}"
+        ))
     }
 
     fn report(

@@ -29,6 +29,8 @@ pub struct ServiceVariables {
     pub env_files: Vec<String>,
     /// The variables that the service's `build` uses, whether or not images are built now.
     pub build_variables: BTreeSet<String>,
+    /// The arguments that the build passes on from a variable that is not set, if images are built now.
+    pub unset_build_arguments: BTreeSet<String>,
     /// The variables of the build's secrets, which the builder reads from the shell.
     pub build_secrets: BTreeSet<String>,
 }
@@ -78,6 +80,11 @@ pub fn service_variables(
                 "environment" => variables.add_environment(setting, host),
                 "image" => drop(variables.settings.insert(SettingPlace::Image, ResolvedSetting::of(setting))),
                 "build" if !project.builds => (),
+                "build" => {
+                    variables.add_references("build", setting);
+                    let unset = passed_arguments(setting).filter(|it| it.file.variable(&it.key, host).is_none());
+                    variables.unset_build_arguments = unset.map(|argument| argument.key.to_string()).collect();
+                }
                 key => variables.add_references(key, setting),
             }
         }
@@ -145,9 +152,11 @@ fn build_variables(build: &YamlNode) -> BTreeSet<String> {
     variables.add_references("build", build);
     let referenced = variables.settings.into_values().flat_map(|setting| setting.references.into_keys());
 
-    let arguments = build.peek("args").into_iter().flat_map(YamlNode::children);
-    let passed_on = arguments.filter(|argument| argument.is_null()).map(|argument| argument.key.to_string());
-    referenced.chain(passed_on).collect()
+    referenced.chain(passed_arguments(build).map(|argument| argument.key.to_string())).collect()
+}
+
+fn passed_arguments(build: &YamlNode) -> impl Iterator<Item = &YamlNode> {
+    build.peek("args").into_iter().flat_map(YamlNode::children).filter(|argument| argument.is_null())
 }
 
 fn build_secrets(service: &YamlNode, root: &YamlNode) -> BTreeSet<String> {

@@ -1,8 +1,7 @@
 //! A machine with the project's stored variables in front of it. It records what a conversion reads.
 //!
 //! The stored variables win over the shell and over files, so every member of a team deploys the same. A file
-//! that Git tracks is the same for everybody too, so only untracked files are kept from adding names. In a
-//! preview, the parent's variables stand in for those that the machine is missing.
+//! that Git tracks is the same for everybody too, so only untracked files are kept from adding names.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -15,7 +14,8 @@ use copepod_api::{
     previews::HOST_VARIABLE,
 };
 use copepod_compose::{
-    ComposeHost, EnvFileUse, ProjectFile, WithheldMount, env_file_entries, env_file_key, read_env_file,
+    ComposeHost, EnvFileUse, ProjectFile, VariablesByService, WithheldMount, env_file_entries, env_file_key,
+    read_env_file,
 };
 
 use super::{
@@ -26,6 +26,7 @@ use super::{
         stored::{DOT_ENV, StoredVariables, VariableValues},
     },
 };
+use crate::ProjectError;
 
 #[derive(Clone, Copy)]
 pub enum HostPurpose<'a> {
@@ -45,6 +46,8 @@ pub struct ProjectHost<'a> {
     recording: RefCell<ProjectRecording>,
     /// The files that a service has all variables of.
     whole_files: RefCell<BTreeSet<String>>,
+    /// The env files that the machine does not have, by their `env_file_key`.
+    absent_files: RefCell<BTreeSet<String>>,
     data_directories: RefCell<BTreeSet<String>>,
     /// Copied directories, each with a path in it that the copy leaves out.
     omitted: RefCell<BTreeSet<(String, String)>>,
@@ -52,8 +55,6 @@ pub struct ProjectHost<'a> {
     ignored: RefCell<BTreeMap<(String, IgnoredBecause), BTreeSet<String>>>,
     /// The values in the env files of the live release.
     earlier_values: OnceCell<VariableValues>,
-    /// The values of a preview's parent that fill `${NAME}`.
-    inherited_values: OnceCell<VariableValues>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -77,11 +78,11 @@ impl<'a> ProjectHost<'a> {
             purpose,
             recording: source.restarted().into(),
             whole_files: RefCell::default(),
+            absent_files: RefCell::default(),
             data_directories: RefCell::default(),
             omitted: RefCell::default(),
             ignored: RefCell::default(),
             earlier_values: OnceCell::new(),
-            inherited_values: OnceCell::new(),
         }
     }
 
@@ -121,6 +122,15 @@ impl<'a> ProjectHost<'a> {
             }
         }
         warnings
+    }
+
+    /// Refuses the services of a preview if they are missing a variable that the parent has not stored.
+    pub fn check_unstored(&self, services: &VariablesByService) -> Result<(), ProjectError> {
+        let StoredProject { unstored, namespace, name, .. } = self.project;
+        match self.purpose {
+            HostPurpose::Apply(_) => unstored.check(services, &self.absent_files.borrow(), namespace, name),
+            _ => Ok(()),
+        }
     }
 
     /// A `.env` often has more than a project needs. That stays on its machine, and so does data.
@@ -216,7 +226,7 @@ impl<'a> ProjectHost<'a> {
             let is_reference = usage == EnvFileUse::Interpolation || self.recording.borrow().used.contains(name);
             stored.contains_key(name)
                 || released.contains_key(name)
-                || self.project.inherited.has(name)
+                || self.project.unstored.has(name)
                 || local.get(name).is_some_and(|value| running.has(name, value))
                 || running.unrecorded.values().any(|secret| secret.contains_key(name))
                 || has_unknown_references && is_reference
@@ -240,20 +250,6 @@ impl<'a> ProjectHost<'a> {
             }
         }
         Ok(text)
-    }
-
-    fn inherited_value(&self, name: &str) -> Option<String> {
-        let inherited = &self.project.inherited;
-        if !inherited.has(name) {
-            return None;
-        }
-
-        let lookup = |name: &str| match name {
-            HOST_VARIABLE => self.project.preview_host.clone(),
-            _ => self.variables.values.get(name).cloned().or_else(|| self.machine.variable(name)),
-        };
-        let read = || inherited.references(&self.recording.borrow(), self.machine, &lookup);
-        self.inherited_values.get_or_init(read).get(name).cloned()
     }
 
     fn earlier_value(&self, name: &str) -> Option<String> {
@@ -284,8 +280,7 @@ impl ComposeHost for ProjectHost<'_> {
 
         let value = match self.purpose {
             HostPurpose::Names => local.or_else(|| self.earlier_value(name))?,
-            HostPurpose::Apply(_) => local.or_else(|| self.inherited_value(name))?,
-            HostPurpose::Replay(_) => local?,
+            _ => local?,
         };
         self.recording.borrow_mut().environment.insert(name.to_owned(), value.clone());
         Some(value)
@@ -314,15 +309,20 @@ impl ComposeHost for ProjectHost<'_> {
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
-        let inherited = self.project.inherited.file(&self.stored_name(path));
-        let text = match (self.machine.env_file(path, usage)?, self.purpose) {
+        let local = self.machine.env_file(path, usage)?;
+        if local.is_none() {
+            self.absent_files.borrow_mut().insert(self.stored_name(path));
+        }
+
+        let text = match (local, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
-            (None, HostPurpose::Apply(_)) if inherited.is_some() => inherited.unwrap_or_default().to_owned(),
             (None, _) if self.is_recalled(path) => String::new(),
             (None, _) if usage == EnvFileUse::Interpolation => return Ok(None),
             (None, HostPurpose::Names) => String::new(),
             (None, _) if self.released_text(&key).is_some() || !self.stored_variables(path).is_empty() => String::new(),
+            // `check_unstored` reports the variables that a preview is missing without this file.
+            (None, _) if self.project.unstored.of_file(&self.stored_name(path)).is_some() => String::new(),
             (None, _) => return Ok(None),
         };
 

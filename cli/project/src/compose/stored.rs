@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     recording::ProjectRecording,
-    variables::{inherited::InheritedVariables, stored::StoredVariables},
+    variables::{stored::StoredVariables, unstored::UnstoredVariables},
 };
 use crate::{
     Decided, ProjectError,
@@ -41,7 +41,7 @@ pub struct StoredProject {
     pub can_isolate: bool,
     /// The value of `PREVIEW_HOST`, if the namespace is a preview.
     pub preview_host: Option<String>,
-    pub inherited: InheritedVariables,
+    pub unstored: UnstoredVariables,
 }
 
 impl StoredProject {
@@ -59,7 +59,7 @@ impl StoredProject {
         project.can_isolate = facts.limits.as_ref().is_some_and(|it| it.level >= Gate::IsolatedProjects.level());
 
         let variables = read_variables(namespace, name, facts);
-        let inherited = project.is_preview().then(|| read_inherited(namespace, name, facts));
+        let unstored = project.is_preview().then(|| read_unstored(namespace, name, facts));
         let live = project.live().cloned();
         if let Some(live) = &live
             && let Some(content) = facts.content(live)?
@@ -76,7 +76,7 @@ impl StoredProject {
             Err(error) if error.is_forbidden() && !released.contains(&&values_name) => StoredVariables::default(),
             variables => variables?,
         };
-        project.inherited = inherited.transpose()?.unwrap_or_default();
+        project.unstored = unstored.transpose()?.unwrap_or_default();
         Ok(project)
     }
 
@@ -124,10 +124,10 @@ pub fn read_variables(namespace: &str, project: &str, facts: &ProjectFacts) -> D
     Ok(StoredVariables::from_objects(project, &secrets)?)
 }
 
-fn read_inherited(namespace: &str, project: &str, facts: &ProjectFacts) -> Decided<InheritedVariables> {
-    match facts.objects.get(ObjectAddress::in_v1(&SECRETS, namespace, &InheritedVariables::secret_name(project)))? {
+fn read_unstored(namespace: &str, project: &str, facts: &ProjectFacts) -> Decided<UnstoredVariables> {
+    match facts.objects.get(ObjectAddress::in_v1(&SECRETS, namespace, &UnstoredVariables::secret_name(project)))? {
         // Everybody who may deploy to a preview may read its Secrets.
-        Err(status) if [403, 404].contains(&status.code()) => Ok(InheritedVariables::default()),
-        secret => Ok(InheritedVariables::from_secret(secret.as_ref()?)?),
+        Err(status) if [403, 404].contains(&status.code()) => Ok(UnstoredVariables::default()),
+        secret => Ok(UnstoredVariables::from_secret(secret.as_ref()?)?),
     }
 }

@@ -5,12 +5,11 @@
 //! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
 //! `tracked` finds the values that came from Git, which a commit may remove, and `local_inputs` those that only this
 //! machine has. `kept` combines the code of an earlier release with the current variables. `audience` chooses the env
-//! file of a new variable, and `inherited` has what a preview takes from the release of its parent.
+//! file of a new variable, and `unstored` refuses a preview that is missing a variable of its parent.
 
 pub(crate) mod audience;
 pub mod containers;
 pub mod edit;
-pub mod inherited;
 pub mod judgement;
 pub(crate) mod kept;
 pub mod local_inputs;
@@ -19,3 +18,4 @@ pub mod stored;
 #[cfg(test)]
 mod tests;
 pub mod tracked;
+pub mod unstored;

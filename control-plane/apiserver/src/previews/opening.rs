@@ -1,9 +1,9 @@
 //! Decides whether a preview may be opened, and what that writes.
 //!
-//! The parent's annotation consents to sharing its variables and data. So a preview gets the variables, the registry
-//! logins for the same images, the limits, and the lists of tracked files in the volumes, but no other Secret. Its PVCs
-//! come with its first apply, and are filled when they appear (`copepod_store::previews`). Admission refuses a host that
-//! is taken.
+//! The parent's annotation consents to sharing its variables and data. So a preview gets the stored variables, the
+//! names of the others, the registry logins for the same images, the limits, and the lists of tracked files in the
+//! volumes, but no other Secret. Its PVCs come with its first apply, and are filled when they appear
+//! (`copepod_store::previews`). Admission refuses a host that is taken.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -87,7 +87,8 @@ impl Parent {
         succeeded(self.admin.get("/api/v1/namespaces/default/secrets/previews").await)["data"]["password"].clone()
     }
 
-    /// Gives the parent a live release of a Compose project. Without a source, its content is lost.
+    /// Gives the parent a live release of a Compose project. Without a source, its content is lost. Its service
+    /// has the variables `KEY`, `EMPTY` and `MODE`.
     fn add_release(&self, project: &str, source: Option<Value>) {
         let name = format!("{project}-1");
         let release = json!({
@@ -98,7 +99,9 @@ impl Parent {
         self.server.memory.store(Key::new(RELEASES, "default", name.as_str()), EncodedObject::encode(&release));
 
         let Some(source) = source else { return };
-        let text = ReleaseContent { source, ..ReleaseContent::default() }.to_json().unwrap();
+        let value = ByteString(b"marked".into());
+        let manifests = vec![json!({"kind": "Secret", "data": {"KEY": value, "EMPTY": "", "MODE": value}})];
+        let text = ReleaseContent { source, manifests, ..ReleaseContent::default() }.to_json().unwrap();
         let mut secret = ContentPart::compress(&text).unwrap().remove(0).into_secret(&name);
         secret["metadata"]["namespace"] = json!("default");
         self.server.memory.store(Key::new(SECRETS, "default", name), EncodedObject::encode(&secret));
@@ -177,24 +180,42 @@ async fn a_new_preview_gets_variables_logins_and_limits_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_new_preview_gets_the_unstored_variables_of_a_release_but_none_of_its_files() {
+async fn a_new_preview_gets_the_names_of_unstored_variables_but_no_value() {
     let parent = Parent::new().await;
-    let variables = json!({
-        "directory": "/shop", "environment": {"A": "1"}, "envFiles": {"web.env": "B=2\n"},
-        "envFileFlags": [], "tracked": [],
+    let compose = "services:
+      web: {build: {args: [TOKEN]}, env_file: [git.env, web.env], environment: [MODE=marked], command: $URL $BLANK}
+      mail: {image: mail, profiles: [mail], env_file: mail.env, command: $MAIL}";
+    let source = json!({
+        "directory": "/shop", "files": [["compose.yaml", compose]], "texts": {"signing.key": "marked"},
+        "environment": {"TOKEN": "marked-build", "MAIL": "marked-disabled", "BLANK": ""},
+        "envFiles": {
+            ".env": "URL=marked\n", "git.env": "KEY=marked\n", "mail.env": "SMTP=marked-disabled\n",
+            "web.env": "export KEY='first\nmarked=='\nEMPTY=\nMODE=marked-overridden\n",
+        },
+        "tracked": ["git.env"], "used": ["TOKEN", "MAIL", "BLANK", "URL"],
     });
-    let mut source = variables.clone();
-    source["texts"] = json!({"signing.key": "private"});
     parent.add_release("shop", Some(source));
-    parent.add_release("plain", Some(json!({"directory": "/plain", "envFiles": {"stored.env": ""}})));
+    parent.add_release("plain", Some(json!({"envFiles": {"git.env": "KEY=marked"}, "tracked": ["git.env"]})));
     parent.add_release("adopted", Some(Value::Null));
     succeeded(parent.open("pr-1").await);
 
-    let name = "copepod.variables.shop.parent.files";
+    let name = "copepod.variables.shop.unstored";
     assert_eq!(parent.ci.get(&format!("{PREVIEW}/secrets")).await.names(), [name]);
-    let secret = succeeded(parent.ci.get(&format!("{PREVIEW}/secrets/{name}")).await);
-    let data: ByteString = serde_json::from_value(secret["data"]["v1"].clone()).unwrap();
-    assert_eq!(serde_json::from_slice::<Value>(&data.0).unwrap(), variables);
+    let mut secret = succeeded(parent.ci.get(&format!("{PREVIEW}/secrets/{name}")).await);
+    let data: ByteString = serde_json::from_value(secret["data"]["v1"].take()).unwrap();
+    let names = json!({
+        "directory": "/shop", "files": {".env": [], "mail.env": [], "web.env": ["KEY", "MODE"]},
+        "references": ["MAIL", "TOKEN", "URL"],
+    });
+    assert_eq!(serde_json::from_slice::<Value>(&data.0).unwrap(), names);
+    assert_eq!(secret["data"], json!({"v1": null}));
+
+    let view = parent.view();
+    for kind in copepod_api::kind::built_in_kinds().iter().filter(|kind| kind.is_namespaced()) {
+        for object in view.objects(&kind.resource(), secret["metadata"]["namespace"].as_str()) {
+            assert!(!object.value().to_string().contains("marked"), "{}", object.value());
+        }
+    }
 
     parent.add_release("lost", None);
     assert_refused(parent.open("pr-2").await, "failed to read the variables of release 1 of lost");

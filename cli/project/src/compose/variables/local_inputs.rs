@@ -24,7 +24,7 @@ pub fn shell_note(
     for (name, value) in &read.environment {
         let is_released = project.recording.as_ref().is_some_and(|released| released.environment.contains_key(name))
             || running.has(name, value)
-            || project.inherited.has(name);
+            || project.unstored.has(name);
 
         // Every shell sets PWD, and paths within a project become the same objects in each checkout.
         if referenced.contains(name.as_str()) && !is_released && name != "PWD" {

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use super::{
     audience::recipients,
     edit::VariableEdit,
-    inherited::InheritedVariables,
     kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
 };
@@ -44,17 +43,13 @@ impl TeamProject {
         }
     }
 
-    /// Returns a new preview of this project.
-    fn preview(&self) -> TeamProject {
-        let mut source = self.stored.recording.clone().unwrap();
-        source.env_file_flags.iter_mut().for_each(|flag| *flag = flag.replace("/shop", "/laptop"));
-        source.directory = "/laptop".into();
-
+    /// Returns a new preview of this project. `unstored` has the names that the server passes on.
+    fn preview(&self, unstored: Value) -> TeamProject {
         let mut preview = TeamProject::new();
         preview.stored.namespace = "staging-pr-1".into();
         preview.stored.preview_host = Some("pr-1.test".into());
         preview.stored.variables = self.stored.variables.clone();
-        preview.stored.inherited = InheritedVariables::new(source);
+        preview.stored.unstored = serde_json::from_value(unstored).unwrap();
         preview
     }
 
@@ -807,68 +802,70 @@ fn a_release_that_does_not_record_tracked_files_keeps_the_lines_that_a_commit_re
 }
 
 #[test]
-fn a_preview_has_the_env_files_of_its_parent_that_the_job_is_missing() {
+fn a_preview_needs_the_unstored_lines_of_an_env_file_that_the_job_is_missing() {
     let mut parent = TeamProject::new();
-    parent.apply(TWO_FILES, &[("web.env", "KEY=parent"), ("db.env", "PASS=a")]).unwrap();
     parent.env_for(&["web.env"], "OTHER=stored").unwrap();
-    assert_has(parent.apply(TWO_FILES, &[]).unwrap_err(), "would be lost");
+    let names = json!({"directory": "/laptop", "files": {"web.env": ["KEY"], "db.env": ["KEY", "PASS"]}});
 
-    let mut own = parent.preview();
-    assert_eq!(own.apply(TWO_FILES, &[("web.env", "KEY=job")]).unwrap(), "");
-    assert_eq!([own.secret_of("web"), own.secret_of("db")], ["KEY=job OTHER=stored", "PASS=a"]);
+    let mut preview = parent.preview(names.clone());
+    let error = preview.apply(TWO_FILES, &[("shell", "KEY=unused")]).unwrap_err();
+    assert_has(error.clone(), "the preview would run without KEY, PASS,");
+    assert_has(
+        error.clone(),
+        "`copepod -n staging-pr-1 env set KEY=VALUE PASS=VALUE --for db.env --project-name shop`",
+    );
+    assert_has(error, "`copepod -n staging-pr-1 env set KEY=VALUE --for web.env --project-name shop`");
 
-    let mut preview = parent.preview();
+    for (file, word) in [("db.env", "KEY=db"), ("db.env", "PASS=a"), ("web.env", "KEY=web")] {
+        assert_has(preview.apply(TWO_FILES, &[]).unwrap_err(), "would run without");
+        preview.env_for(&[file], word).unwrap();
+    }
     for _push in 0..2 {
         assert_eq!(preview.apply(TWO_FILES, &[]).unwrap(), "");
-        assert_eq!([preview.secret_of("web"), preview.secret_of("db")], ["KEY=parent OTHER=stored", "PASS=a"]);
+        assert_eq!([preview.secret_of("web"), preview.secret_of("db")], ["KEY=web OTHER=stored", "KEY=db PASS=a"]);
     }
 
-    preview.env("KEY=changed").unwrap();
-    assert_eq!(preview.apply(TWO_FILES, &[]).unwrap(), "");
-    assert_eq!([preview.secret_of("web"), preview.secret_of("db")], ["KEY=changed OTHER=stored", "PASS=a"]);
-}
+    let mut own = parent.preview(names.clone());
+    assert_eq!(own.apply(TWO_FILES, &[("web.env", "KEY=job"), ("db.env", "PASS=job")]).unwrap(), "");
+    assert_eq!([own.secret_of("web"), own.secret_of("db")], ["KEY=job OTHER=stored", "PASS=job"]);
 
-#[test]
-fn a_preview_fills_references_as_its_parent_unless_the_job_has_a_value() {
-    type Sources<'a> = &'a [(&'a str, &'a str)];
-    let services = "web: {image: web, environment: {A: '${KEY:-default}'}}";
-    let shell = ("shell", "KEY=parent");
-    let committed = [(".env", "KEY=committed"), ("git", ".env")];
-    let flag = [("--env-file", "/shop/staging.env"), ("staging.env", "KEY=parent")];
-    let cases: [(Sources, Sources, &str); 9] = [
-        (&[shell], &[], "parent"),
-        (&[(".env", "KEY=parent")], &[], "parent"),
-        (&[(".env", "KEY=${PREVIEW_HOST:-parent}")], &[], "pr-1.test"),
-        (&flag, &[], "parent"),
-        (&flag, &committed, "parent"),
-        (&[shell], &committed, "parent"),
-        (&[(".env", "KEY=old"), ("git", ".env")], &committed, "committed"),
-        (&[shell], &[("shell", "KEY=job")], "job"),
-        (&[shell], &[(".env", "KEY=job")], "job"),
-    ];
-    for (of_parent, of_job, expected) in cases {
-        let mut parent = TeamProject::new();
-        parent.apply(services, of_parent).unwrap();
-        parent.env("OTHER=stored").unwrap();
-
-        let mut preview = parent.preview();
-        let printed = preview.apply(services, of_job).unwrap() + &preview.local_inputs;
-        assert_eq!((printed, preview.secret_of("web")), (String::new(), format!("A={expected}")), "{of_parent:?}");
-
-        preview.env("OTHER=changed").unwrap();
-        assert_eq!(preview.secret_of("web"), format!("A={expected}"), "{of_parent:?} {of_job:?}");
+    for (services, is_refused) in [
+        ("web: {image: web, env_file: [{path: db.env, required: false}]}", true),
+        ("web: {image: web, env_file: db.env, environment: [KEY=1, PASS=2]}", false),
+        ("web: {image: web}, db: {image: db, env_file: db.env, profiles: [db]}", false),
+        ("web: {image: web, env_file: [{path: was-tracked.env, required: false}]}", false),
+    ] {
+        assert_eq!(parent.preview(names.clone()).apply(services, &[]).is_err(), is_refused, "{services}");
     }
 }
 
 #[test]
-fn a_preview_does_not_inherit_profiles() {
-    let services = "web: {image: web}, mail: {image: mail, profiles: [mail], environment: [A=$KEY]}";
+fn a_preview_needs_the_unstored_variables_that_it_refers_to() {
     let mut parent = TeamProject::new();
-    parent.apply(services, &[(".env", "COMPOSE_PROFILES=mail\nKEY=1")]).unwrap();
+    parent.env("OTHER=stored").unwrap();
+    let new_preview = || TeamProject { builds: true, ..parent.preview(json!({"references": ["KEY"]})) };
 
-    let mut preview = parent.preview();
-    preview.apply(services, &[]).unwrap();
-    assert_eq!([parent.secret_of("mail"), preview.secret_of("mail")], ["A=1", ""]);
+    for keys in ["environment: [KEY]", "command: 'web ${KEY:-dev}'", "build: {args: [A=$KEY]}", "build: {args: [KEY]}"]
+    {
+        let services = format!("web: {{image: web, {keys}}}");
+        let mut preview = new_preview();
+        let error = preview.apply(&services, &[]).expect_err(keys);
+        assert_has(error, "`copepod -n staging-pr-1 env set KEY=VALUE --project-name shop`");
+
+        preview.env("KEY=preview").unwrap();
+        assert_eq!(preview.apply(&services, &[]).unwrap(), "", "{keys}");
+        for source in ["shell", ".env"] {
+            assert_eq!(new_preview().apply(&services, &[(source, "KEY=job")]).unwrap(), "", "{keys}");
+        }
+    }
+
+    for services in [
+        "web: {image: web, command: 'web ${NEW:-dev}'}",
+        "web: {image: web, build: {args: ['A=${KEY:-dev}']}}",
+        "web: {image: web}, mail: {image: mail, profiles: [mail], environment: [A=$KEY]}",
+    ] {
+        assert_eq!(new_preview().apply(services, &[]).unwrap(), "", "{services}");
+    }
 }
 
 #[test]
@@ -877,7 +874,7 @@ fn a_variable_that_a_preview_is_missing_is_stored_in_the_preview() {
     parent.apply("web: {image: web}", &[]).unwrap();
 
     for (services, text) in [("web: {image: 'web:${NEW:?}'}", ""), (DOT_ENV_WEB, "A=${NEW:?}")] {
-        let error = parent.preview().apply(services, &[(".env", text)]).unwrap_err();
+        let error = parent.preview(json!({})).apply(services, &[(".env", text)]).unwrap_err();
         assert_has(error, "`copepod env set NEW=VALUE --project-name shop -n staging-pr-1`");
         assert!(!parent.apply(services, &[(".env", text)]).unwrap_err().contains("preview"));
     }
