@@ -1,7 +1,10 @@
-//! Decides whether a gateway may pass on a response of the group's namespace.
+//! Decides whether a gateway may pass on a response of a namespace that can reach the group.
 //!
 //! A grant proves that the volumes had not been replaced when its request was sent. So it confirms every response that
 //! arrived before. Every gateway needs this, because any node can be cut off together with the holder.
+//!
+//! A lease for gateways would save the round trip, but a gateway can be paused together with the holder. Both then wake
+//! with a valid lease, and serve visitors from the old copy.
 
 use std::time::Duration;
 
@@ -17,8 +20,9 @@ pub(crate) const CONFIRMATION: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResponseGate {
+    pub(crate) version: u64,
     pub(crate) n_promotions: u64,
-    /// When the latest granted request was sent. It is `None` while failover is disarmed.
+    /// When the latest granted request was sent. It is `None` while no promotion is possible.
     pub(crate) confirmed: Option<Duration>,
 }
 
@@ -45,6 +49,18 @@ impl GateTicket {
 }
 
 impl ResponseGate {
+    /// Returns the gate of a node without grants. The agent sends it with the routes, so that a gateway is fenced before
+    /// its daemon has a record, and hears of disarming while its daemon is dead.
+    pub fn of(record: &FailoverRecord) -> ResponseGate {
+        let confirmed = (!record.is_disarmed()).then_some(Duration::ZERO);
+        ResponseGate { version: record.version, n_promotions: record.n_promotions, confirmed }
+    }
+
+    /// Returns the daemon's gate, unless this one is from a newer record.
+    pub fn or_daemon(self, daemon: Option<ResponseGate>) -> ResponseGate {
+        daemon.filter(|gate| gate.version >= self.version).unwrap_or(self)
+    }
+
     /// Judges a response, or a part of a stream, that the gateway had read by `arrived`.
     pub fn verdict(self, ticket: GateTicket, arrived: Duration, now: Duration) -> GateVerdict {
         if ticket.0 != self.n_promotions {

@@ -15,8 +15,11 @@ use crate::{
 /// A node is absent after this long without a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server is down after this long. It exceeds `REPORT_TIMEOUT`, so a dead holder is absent before its server is down.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(8);
+/// A server or a node is down after this long. It exceeds `REPORT_TIMEOUT`, so a dead holder is absent before that.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// With a longer election timeout, a lease may end before a new leader has disarmed failover.
+const ELECTION_MAX: Duration = Duration::from_secs(4);
 
 /// Outlasts `CONFIRMATION` on a slow clock, even if a fast clock measures it.
 const GATE_WAIT: Duration = CONFIRMATION.saturating_add(Duration::from_millis(500));
@@ -26,6 +29,7 @@ const GATE_WAIT: Duration = CONFIRMATION.saturating_add(Duration::from_millis(50
 pub struct FailoverArbiter {
     /// The latest report of each node, and when it arrived.
     reports: BTreeMap<FailoverNode, (FailoverReport, Duration)>,
+    first_report: Option<Duration>,
 }
 
 /// What the leader knows apart from the reports.
@@ -43,17 +47,22 @@ pub struct FailoverFacts<'a> {
     pub connected: &'a [(FailoverNode, u64)],
     /// The voters, each with the time since this leader has heard from it or was elected.
     pub servers: &'a [(FailoverNode, Duration)],
+    /// The longest election timeout that a voter has at present. Slow disks lengthen it.
+    pub election_timeout: Duration,
     /// Whether a drain, a reboot, an upgrade or a volume operation affects the holder or the standby's node.
     pub has_planned_work: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailoverDecision {
-    /// The record stays. The obstacle is why failover is not armed.
+    /// The record stays. The obstacle is why failover is not armed, or why a promotion cannot happen.
     Keep(Option<FailoverObstacle>),
     /// Commit this record, on the condition that the stored one is unchanged.
     Write(FailoverRecord),
     /// Commit this record in the same way, in one transaction with the switch of the volumes to its holder.
+    ///
+    /// The lost writes are from between the capture and this decision, and the old copy ran for at most `loss` of that
+    /// time. No earlier end is certain, because a holder whose clock stood still can use the rest of its lease later.
     Promote { record: FailoverRecord, loss: Duration },
 }
 
@@ -65,16 +74,25 @@ pub enum FailoverObstacle {
     NoStandby,
     /// The loss of the holder or of the standby's node would also be the loss of the quorum.
     NoSpareServer,
-    /// This node gets no grants from the standby's node.
+    /// The holder is not a server but the standby's node is, so the loss of all servers would freeze the pods.
+    StandbyOnServer,
+    /// The standby's node is a server, and the election after its loss could outlast a lease.
+    SlowElections,
+    /// This node gets no prompt grants from the standby's node.
     StandbyUnreachable(FailoverNode),
     /// A promotion could lose more than the bound. The loss is `None` if it is unknown.
     StandbyBehind(Option<Duration>),
-    /// Arming needs every node, because one that has not heard of it would not hold responses.
+    /// Failover needs every node. One that is absent would not hold responses, or would hold them for ever.
     NodeAbsent(FailoverNode),
+    /// Failover is armed, but a promotion needs the standby's node, which is absent.
+    StandbyAbsent(FailoverNode),
+    /// Arming or a promotion waits for this node to apply the record, or to list its standbys.
+    WaitingForNode(FailoverNode),
 }
 
 impl FailoverArbiter {
     pub fn hear(&mut self, report: FailoverReport, now: Duration) {
+        self.first_report.get_or_insert(now);
         self.reports.insert(report.node.clone(), (report, now));
     }
 
@@ -102,27 +120,27 @@ impl Review<'_> {
         let Review { record, facts, .. } = *self;
         let standby = facts.policy.and(facts.standby).filter(|node| **node != record.holder);
         let is_unaware = |node: &FailoverNode| facts.nodes.contains(node) && self.report(node).is_none();
-        if standby != record.standby.as_ref() || !record.replaced.iter().all(is_unaware) {
+        let is_away = |node: &FailoverNode| facts.nodes.contains(node) && !self.is_connected(node);
+        let is_settled = record.replaced.iter().all(is_unaware) && record.isolated.iter().all(is_away);
+        if standby != record.standby.as_ref() || !is_settled {
             let mut next = record.next(FailoverPhase::Disarmed);
             next.standby = standby.cloned();
             next.replaced.retain(is_unaware);
+            next.isolated.retain(|node| is_away(node) && !next.replaced.is_empty());
             return FailoverDecision::Write(next);
         }
 
         match self.obstacle_to_arming() {
-            None if self.is_ready() => self.enter(FailoverPhase::Arming),
+            None => self.enter_when_ready(FailoverPhase::Arming),
             obstacle => FailoverDecision::Keep(obstacle),
         }
     }
 
     fn arming(&self) -> FailoverDecision {
         if self.obstacle_to_arming().is_some() {
-            self.enter(FailoverPhase::Disarmed)
-        } else if self.is_ready() {
-            self.enter(FailoverPhase::Armed)
-        } else {
-            FailoverDecision::Keep(None)
+            return self.enter(FailoverPhase::Disarmed);
         }
+        self.enter_when_ready(FailoverPhase::Armed)
     }
 
     fn armed(&self) -> FailoverDecision {
@@ -136,24 +154,43 @@ impl Review<'_> {
         }
 
         let is_gone = self.grants().map(|grants| grants.holder_silence >= policy.delay());
-        if record.phase == FailoverPhase::Armed {
-            if is_gone == Some(true) && self.loss().is_some() {
-                return self.enter(FailoverPhase::Fencing);
-            }
-            return FailoverDecision::Keep(None);
-        }
-
-        if is_gone == Some(false) || !self.is_present(standby) {
+        if record.phase == FailoverPhase::Fencing && (is_gone == Some(false) || !self.is_present(standby)) {
             return self.enter(FailoverPhase::Armed);
         }
-        let are_gates_closed = self.grants().is_some_and(|grants| grants.silence >= GATE_WAIT);
-        let are_nodes_fenced = facts.connected.iter().all(|(_, version)| *version == record.version);
-        match self.loss() {
-            Some(loss) if are_gates_closed && are_nodes_fenced => {
-                FailoverDecision::Promote { record: record.promoted_to(standby.clone()), loss }
-            }
-            _ => FailoverDecision::Keep(None),
+        if !self.is_present(standby) {
+            return FailoverDecision::Keep(Some(FailoverObstacle::StandbyAbsent(standby.clone())));
         }
+        match self.loss() {
+            None => wait_for(standby),
+            Some(loss) if is_gone == Some(true) => self.fence(standby, loss),
+            Some(_) => FailoverDecision::Keep(None),
+        }
+    }
+
+    /// Takes the next step towards a promotion.
+    fn fence(&self, standby: &FailoverNode, loss: Duration) -> FailoverDecision {
+        let Review { record, facts, .. } = *self;
+        let others = facts.nodes.iter().filter(|node| **node != record.holder);
+        let isolated = Vec::from_iter(others.filter(|node| !self.is_connected(node)).cloned());
+        if record.phase == FailoverPhase::Armed || !isolated.iter().all(|node| record.isolated.contains(node)) {
+            return FailoverDecision::Write(FailoverRecord { isolated, ..record.next(FailoverPhase::Fencing) });
+        }
+
+        if let Some((node, _)) = facts.connected.iter().find(|(_, version)| *version != record.version) {
+            return wait_for(node);
+        }
+        if self.grants().is_none_or(|grants| grants.silence < GATE_WAIT) {
+            return FailoverDecision::Keep(None);
+        }
+        FailoverDecision::Promote { record: record.promoted_to(standby.clone()), loss }
+    }
+
+    /// Enters the phase once the loss is known, and every node has got a grant under this version of the record.
+    fn enter_when_ready(&self, phase: FailoverPhase) -> FailoverDecision {
+        let lacks_grant =
+            |node: &&FailoverNode| self.report(node).is_none_or(|report| report.contact != GrantContact::Granted);
+        let unknown_standby = self.record.standby.as_ref().filter(|_| self.loss().is_none());
+        self.facts.nodes.iter().find(lacks_grant).or(unknown_standby).map_or_else(|| self.enter(phase), wait_for)
     }
 
     fn enter(&self, phase: FailoverPhase) -> FailoverDecision {
@@ -176,19 +213,38 @@ impl Review<'_> {
             return Some(FailoverObstacle::NoStandby);
         };
 
+        let is_server = |node: &FailoverNode| facts.servers.iter().any(|(server, _)| server == node);
+        if is_server(standby) && !is_server(&record.holder) {
+            return Some(FailoverObstacle::StandbyOnServer);
+        }
+        if is_server(standby) && facts.election_timeout > ELECTION_MAX {
+            return Some(FailoverObstacle::SlowElections);
+        }
+
         let has_quorum_without = |lost: &FailoverNode| {
-            let others = facts.servers.iter().filter(|(server, silence)| server != lost && *silence < SERVER_TIMEOUT);
+            let others = facts.servers.iter().filter(|(server, silence)| server != lost && *silence < DOWN_TIMEOUT);
             others.count() > facts.servers.len() / 2
         };
         if !has_quorum_without(&record.holder) || !has_quorum_without(standby) {
             return Some(FailoverObstacle::NoSpareServer);
         }
 
-        let stranded = facts.nodes.iter().find(|node| self.contact(node) == Some(GrantContact::Lost));
-        stranded.cloned().map(FailoverObstacle::StandbyUnreachable)
+        // A report on an older version counts, because a node with a stalled disk can send no other.
+        let is_stranded =
+            |node: &&FailoverNode| self.recent_report(node).is_some_and(|report| report.contact == GrantContact::Lost);
+        if let Some(node) = facts.nodes.iter().find(is_stranded) {
+            return Some(FailoverObstacle::StandbyUnreachable(node.clone()));
+        }
+        facts.nodes.iter().find(|node| self.is_down(node)).cloned().map(FailoverObstacle::NodeAbsent)
     }
 
     fn obstacle_to_arming(&self) -> Option<FailoverObstacle> {
+        // Whoever must now decide on a promotion needs the loss, and not the other effects of the holder's death.
+        let is_holder_lost = !self.is_present(&self.record.holder) && !self.facts.has_planned_work;
+        if is_holder_lost && let Some(lag) = self.lag() {
+            return Some(lag);
+        }
+
         let absent = || self.facts.nodes.iter().find(|node| !self.is_present(node)).cloned();
         self.obstacle().or_else(|| absent().map(FailoverObstacle::NodeAbsent)).or_else(|| self.lag())
     }
@@ -202,21 +258,12 @@ impl Review<'_> {
         loss.is_none_or(|loss| loss > bound).then_some(FailoverObstacle::StandbyBehind(loss))
     }
 
-    /// Whether every node has got a grant under this version of the record.
-    fn is_ready(&self) -> bool {
-        self.loss().is_some() && self.facts.nodes.iter().all(|node| self.contact(node) == Some(GrantContact::Granted))
-    }
-
     fn loss(&self) -> Option<Duration> {
         possible_loss(self.facts.captures?, self.grants()?.holder_sent)
     }
 
     fn grants(&self) -> Option<GrantHistory> {
         self.report(self.record.standby.as_ref()?)?.grants
-    }
-
-    fn contact(&self, node: &FailoverNode) -> Option<GrantContact> {
-        Some(self.report(node)?.contact)
     }
 
     /// Returns the node's recent report on this version of the record.
@@ -228,8 +275,21 @@ impl Review<'_> {
         self.recent_report(node).is_some()
     }
 
+    fn is_down(&self, node: &FailoverNode) -> bool {
+        let heard = self.arbiter.reports.get(node).map(|(_, arrived)| *arrived).or(self.arbiter.first_report);
+        heard.is_some_and(|heard| self.now >= heard + DOWN_TIMEOUT)
+    }
+
+    fn is_connected(&self, node: &FailoverNode) -> bool {
+        self.facts.connected.iter().any(|(other, _)| other == node)
+    }
+
     fn recent_report(&self, node: &FailoverNode) -> Option<&FailoverReport> {
         let (report, arrived) = self.arbiter.reports.get(node)?;
         (self.now < *arrived + REPORT_TIMEOUT).then_some(report)
     }
+}
+
+fn wait_for(node: &FailoverNode) -> FailoverDecision {
+    FailoverDecision::Keep(Some(FailoverObstacle::WaitingForNode(node.clone())))
 }

@@ -19,6 +19,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests may stay unanswered before the node wants failover disarmed. Responses wait for that long.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A slower grant does not count as contact, because it leaves the gateway little or none of `CONFIRMATION`.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
 /// One node's state for one group. It must survive a restart of its process, and only the record survives a reboot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -28,11 +31,13 @@ pub struct NodeLease {
     record: FailoverRecord,
     /// When the record arrived.
     changed: Duration,
-    /// When the latest request was sent, the latest granted one, and the first one after that.
+    /// When the latest request was sent, the latest granted one, and the first one after the latest prompt grant.
     sent: Duration,
     granted: Duration,
     unanswered: Option<Duration>,
     expires: Duration,
+    /// Whether an unlimited grant has arrived under this record.
+    is_unlimited: bool,
 }
 
 /// What the shims of the group's pods enforce.
@@ -58,21 +63,31 @@ impl NodeLease {
     /// Starts without a lease, from the record on the node's disk or from the first one that it hears.
     pub fn new(node: FailoverNode, boot: u64, record: FailoverRecord) -> NodeLease {
         let never = Duration::ZERO;
-        NodeLease { node, boot, record, changed: never, sent: never, granted: never, unanswered: None, expires: never }
+        NodeLease {
+            node,
+            boot,
+            record,
+            changed: never,
+            sent: never,
+            granted: never,
+            unanswered: None,
+            expires: never,
+            is_unlimited: false,
+        }
     }
 
     pub fn record(&self) -> &FailoverRecord {
         &self.record
     }
 
-    /// Takes a committed record, and returns whether it is new. If so, store it before the next report.
+    /// Takes a committed record, and returns whether it is new. If so, enforce it at once, and then store it.
     pub fn learn(&mut self, record: &FailoverRecord, now: Duration) -> bool {
         if record.version <= self.record.version {
             return false;
         }
 
-        // Arming must not freeze the pods. This lease is safe because arming completes only after a later grant.
-        if self.record.is_disarmed() {
+        // Arming must not freeze the pods. This lease is safe because a promotion needs a later grant.
+        if !self.needs_grants() {
             self.expires = now + LEASE;
         }
         if record.standby != self.record.standby {
@@ -80,6 +95,7 @@ impl NodeLease {
         }
         self.record = record.clone();
         self.changed = now;
+        self.is_unlimited = false;
         true
     }
 
@@ -103,38 +119,40 @@ impl NodeLease {
         self.sent = now;
         self.unanswered.get_or_insert(now);
         let sent = BootInstant { boot: self.boot, uptime: now };
-        Some((standby.clone(), LeaseRequest { n_promotions: self.record.n_promotions, sent }))
+        let FailoverRecord { n_promotions, version, .. } = self.record;
+        Some((standby.clone(), LeaseRequest { n_promotions, version, sent }))
     }
 
-    pub fn accept(&mut self, grant: LeaseGrant) {
+    pub fn accept(&mut self, grant: LeaseGrant, now: Duration) {
         let sent = grant.sent.uptime;
         if grant.sent.boot != self.boot || sent <= self.granted || sent > self.sent {
             return;
         }
 
         self.granted = sent;
-        self.unanswered = (self.sent > sent).then_some(self.sent);
         self.expires = self.expires.max(sent + LEASE);
+        self.is_unlimited |= grant.is_unlimited && sent > self.changed;
+        if now < sent + ROUND_TRIP_MAX {
+            self.unanswered = (self.sent > sent).then_some(self.sent);
+        }
     }
 
     pub fn permit(&self) -> RunPermit {
         if self.record.holder != self.node {
             RunPermit::Revoked
-        } else if self.record.is_disarmed() {
-            RunPermit::Unlimited
-        } else {
+        } else if self.needs_grants() {
             RunPermit::Until(self.expires)
+        } else {
+            RunPermit::Unlimited
         }
     }
 
     pub fn gate(&self) -> ResponseGate {
-        ResponseGate {
-            n_promotions: self.record.n_promotions,
-            confirmed: (!self.record.is_disarmed()).then_some(self.granted),
-        }
+        ResponseGate { confirmed: self.needs_grants().then_some(self.granted), ..ResponseGate::of(&self.record) }
     }
 
-    pub fn report(&self, grants: Option<GrantHistory>, now: Duration) -> FailoverReport {
+    /// `stored` is the version of the record on the node's disk.
+    pub fn report(&self, stored: u64, grants: Option<GrantHistory>, now: Duration) -> FailoverReport {
         let contact = if self.unanswered.is_some_and(|since| now >= since + CONTACT_TIMEOUT) {
             GrantContact::Lost
         } else if self.granted > self.changed {
@@ -142,6 +160,10 @@ impl NodeLease {
         } else {
             GrantContact::Pending
         };
-        FailoverReport { node: self.node.clone(), version: self.record.version, contact, grants }
+        FailoverReport { node: self.node.clone(), version: stored, contact, grants }
+    }
+
+    fn needs_grants(&self) -> bool {
+        !self.record.is_disarmed() && !self.is_unlimited
     }
 }

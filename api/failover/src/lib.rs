@@ -17,11 +17,15 @@
 //! (`granter.rs`). A process that outlives the agent does this. Unless the record says `Disarmed`, three fences apply:
 //!
 //! 1. The holder's pods are frozen 15 s after the last granted request was *sent* (`lease.rs`).
-//! 2. From `Fencing` on, nodes drop the addresses and connections of the old pods (`FailoverRecord::blocks`).
-//! 3. Every gateway holds a response until a request that was sent *after* it is granted (`gate.rs`).
+//! 2. From `Fencing` on, nodes drop the addresses and connections of all pods on the holder, and on nodes that are not
+//!    Ready, because those could relay its answers (`FailoverRecord::blocks`).
+//! 3. Every gateway holds a response until a request that was sent *after* it is granted (`gate.rs`). This applies to
+//!    every namespace that can reach the group, and on the holder to all.
 //!
-//! The leader grants nothing. A node that gets no grant for 2 s reports that, and the leader disarms if the holder is
-//! still there. So the pods run while they reach either the standby's node or a leader with a quorum.
+//! The leader grants nothing. If the holder is still there, the leader disarms when a node reports 2 s without a prompt
+//! grant, or is silent for 8 s. After 6 s without a leader, the standby's node gives up its ability to take over, and
+//! its grants are unlimited. So the pods run while they reach either the standby's node or a leader with a quorum, and
+//! also if they lose the servers first and that node later.
 //!
 //! The leader writes `Fencing` when the standby's node has granted the holder nothing for the policy's delay. It
 //! promotes when that node reports the same under `Fencing`, and all connected nodes have applied the second fence.
@@ -33,7 +37,8 @@
 //! - Disarming and promoting change the same record, so only one of them succeeds. A stale leader commits neither.
 //! - The standby's node stores `Fencing` before it reports, so its report stays true. The delay is at least 30 s, which
 //!   outlasts a lease even if both clocks are off by a tenth. The leader's clock does not matter.
-//! - After a reboot, the standby's node knows no grant and reports none, which prevents a promotion.
+//! - After a reboot and before an unlimited grant, the standby's node forgets its grants, which prevents a promotion. It
+//!   remembers new ones only from the next `Disarmed` on. To arm again, every node must leave its unlimited grant behind.
 //! - A paused machine can wake with a valid lease, because its clock stood still. The other two fences need no clock.
 //! - The loss is the time from the standby's capture to the end of the last lease, both on the holder's clock
 //!   (`loss.rs`). A standby that stalls therefore disarms failover, and never stops the pods.
@@ -44,8 +49,14 @@
 //!   that are not connected, and clients of a published port.
 //! - A gateway whose clock stood still can deliver a response that was confirmed before the pause. Its write is from
 //!   before the promotion, and within the stated loss.
-//! - An armed holder freezes if it reaches neither the standby's node nor a leader. That looks like a partition.
-//! - A holder that loses the standby's node and dies seconds later has disarmed failover. A person must promote.
+//! - The bound on the loss counts only the time in which the holder's clock ran.
+//! - An armed holder freezes if it reaches neither the standby's node nor a leader, and any other node holds its
+//!   responses until it hears from a server. So the loss of the standby's node and of the quorum within about 8 s of
+//!   each other stops the database. The holder cannot tell that from a partition.
+//! - A cut between the holder and a standby's node that is also the leader is such a partition, and ends in a promotion.
+//! - A holder that dies while failover is disarmed needs a person, also if it lost the standby's node or the leader only
+//!   seconds before.
+//! - While a promotion waits for a node, all gated responses wait too.
 //!
 //! A `Duration` called `now` is the time since the boot of the caller's machine (`CLOCK_BOOTTIME`). The model in
 //! `tests/` runs these state machines under faults, and shows with a planted bug that each rule is needed.

@@ -19,14 +19,19 @@ pub struct BootInstant {
 #[serde(rename_all = "camelCase")]
 pub struct LeaseRequest {
     pub n_promotions: u64,
+    /// The version of the sender's record.
+    pub version: u64,
     pub sent: BootInstant,
 }
 
 /// The answer to a request. A refusal is not answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct LeaseGrant {
     /// When the request was sent, on the sender's clock.
     pub sent: BootInstant,
+    /// No promotion is possible until the sender has heard of a newer record, so it needs no further grants until then.
+    pub is_unlimited: bool,
 }
 
 /// What each node tells the leader every second, and at once when `version` or `contact` changes.
@@ -36,14 +41,14 @@ pub struct LeaseGrant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverReport {
     pub node: FailoverNode,
-    /// The version of the record that the node has on its disk, and that its gateway and its shims enforce.
+    /// The version of the record that the node has on its disk. Its gateway and shims enforce this or a newer one.
     pub version: u64,
     pub contact: GrantContact,
     /// From `LeaseGranter::history`.
     pub grants: Option<GrantHistory>,
 }
 
-/// Whether the standby's node answers a node.
+/// Whether the standby's node answers a node promptly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GrantContact {
     /// No request has been granted since the record changed.
@@ -52,7 +57,7 @@ pub enum GrantContact {
     Lost,
 }
 
-/// What the standby's node has granted since it booted.
+/// What the standby's node has granted since failover was last disarmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GrantHistory {

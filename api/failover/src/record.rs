@@ -21,6 +21,8 @@ pub struct FailoverRecord {
     pub n_promotions: u64,
     /// Previous holders that have not yet heard of their replacement.
     pub replaced: Vec<FailoverNode>,
+    /// Nodes that were not Ready during a promotion. Their pods may still reach the old copy, and relay its answers.
+    pub isolated: Vec<FailoverNode>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,16 +39,18 @@ pub enum FailoverPhase {
 impl FailoverRecord {
     pub fn new(holder: FailoverNode) -> FailoverRecord {
         let phase = FailoverPhase::Disarmed;
-        FailoverRecord { version: 1, phase, holder, standby: None, n_promotions: 0, replaced: Vec::new() }
+        let (replaced, isolated) = (Vec::new(), Vec::new());
+        FailoverRecord { version: 1, phase, holder, standby: None, n_promotions: 0, replaced, isolated }
     }
 
     pub fn is_disarmed(&self) -> bool {
         self.phase == FailoverPhase::Disarmed
     }
 
-    /// Whether other nodes must drop the addresses and connections of the group's pods on this node.
+    /// Whether other nodes must drop the addresses and connections of all pods on this node.
     pub fn blocks(&self, node: &FailoverNode) -> bool {
-        self.replaced.contains(node) || (self.phase == FailoverPhase::Fencing && self.holder == *node)
+        let is_fenced = self.phase == FailoverPhase::Fencing && self.holder == *node;
+        is_fenced || self.replaced.contains(node) || self.isolated.contains(node)
     }
 
     /// Returns the record to commit with the switch of a move, or `None` if the move must wait for disarming.
@@ -59,10 +63,12 @@ impl FailoverRecord {
         let mut next = self.next(FailoverPhase::Disarmed);
         next.replaced.push(self.holder.clone());
         next.replaced.retain(|node| *node != holder);
+        next.isolated.clone_from(&self.isolated);
         FailoverRecord { holder, standby: None, n_promotions: self.n_promotions + 1, ..next }
     }
 
     pub(crate) fn next(&self, phase: FailoverPhase) -> FailoverRecord {
-        FailoverRecord { version: self.version + 1, phase, ..self.clone() }
+        let isolated = if self.replaced.is_empty() { Vec::new() } else { self.isolated.clone() };
+        FailoverRecord { version: self.version + 1, phase, isolated, ..self.clone() }
     }
 }

@@ -4,6 +4,7 @@
 
 mod bugs;
 mod clients;
+mod daemons;
 mod decisions;
 mod faults;
 mod nodes;
@@ -58,6 +59,11 @@ fn an_old_standby_is_promoted_only_within_the_bound() {
 }
 
 #[test]
+fn the_status_says_what_prevents_a_promotion() {
+    check(ModelScenario::BlockedPromotion, 30);
+}
+
+#[test]
 fn random_faults_break_no_promise() {
     assert!(check(ModelScenario::Chaos, 100).n_promoted > 0);
 }
@@ -88,14 +94,22 @@ fn a_hundred_elections_and_agent_restarts_cause_no_freeze() {
 
 #[test]
 fn every_planted_bug_is_found() {
-    let missed = BUGS.iter().filter(|(bug, scenario, promise)| {
-        !(0..SEARCH_MAX).any(|seed| {
-            let mut world = FailoverWorld::new(seed, Some(*bug));
+    let mut missed = Vec::new();
+    for (bug, scenario, promise) in BUGS {
+        let finds = |seed: &u64| {
+            let mut world = FailoverWorld::new(*seed, Some(*bug));
             world.play(*scenario);
             world.broken.contains(promise)
-        })
-    });
-    assert_eq!(Vec::from_iter(missed.map(|(bug, ..)| *bug)), []);
+        };
+        match (0..SEARCH_MAX).find(finds) {
+            Some(seed) => {
+                println!("{bug:?} breaks {promise:?} with seed {seed}");
+                play_without_bug(*scenario, seed);
+            }
+            None => missed.push(*bug),
+        }
+    }
+    assert_eq!(missed, []);
 }
 
 /// Runs the scenario with many seeds, and fails if a run breaks a promise.
@@ -103,14 +117,7 @@ fn check(scenario: ModelScenario, n_usual: u64) -> RunCounts {
     let n_runs = if env::var_os("COPEPOD_LONG").is_some() { 20 * n_usual } else { n_usual };
     let mut counts = RunCounts { n_runs, n_promoted: 0, n_fenced: 0 };
     for seed in 0..n_runs {
-        let mut world = FailoverWorld::new(seed, None);
-        world.play(scenario);
-        if !world.broken.is_empty() {
-            let mut traced = FailoverWorld::new(seed, None);
-            traced.is_traced = true;
-            traced.play(scenario);
-            panic!("seed {seed} of {scenario:?} breaks {:?}", world.broken);
-        }
+        let world = play_without_bug(scenario, seed);
         counts.n_promoted += u64::from(!world.oracle.promotions.is_empty());
         counts.n_fenced += u64::from(world.oracle.n_fenced_writes > 0);
     }
@@ -119,4 +126,17 @@ fn check(scenario: ModelScenario, n_usual: u64) -> RunCounts {
         counts.n_promoted, counts.n_fenced
     );
     counts
+}
+
+/// Fails with a trace if the run breaks a promise.
+fn play_without_bug(scenario: ModelScenario, seed: u64) -> FailoverWorld {
+    let mut world = FailoverWorld::new(seed, None);
+    world.play(scenario);
+    if !world.broken.is_empty() {
+        let mut traced = FailoverWorld::new(seed, None);
+        traced.is_traced = true;
+        traced.play(scenario);
+        panic!("seed {seed} of {scenario:?} breaks {:?}", world.broken);
+    }
+    world
 }

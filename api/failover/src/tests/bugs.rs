@@ -62,6 +62,40 @@ pub enum FailoverBug {
     DisarmsForDeadHolder,
     /// A node that receives nothing continues to send reports until its connection times out.
     ReportsWithoutAnswers,
+    /// The same for its requests to the standby's node.
+    RequestsWithoutAnswers,
+    /// The standby's node forgets its grants when its daemon restarts.
+    GranterLostInRestart,
+    /// A grant counts as contact even if it is too late to confirm a response.
+    LateGrantIsContact,
+    /// The holder's gateway holds only the responses of the group's namespace.
+    OwnNamespaceOnHolder,
+    /// The other gateways do.
+    OwnNamespaceElsewhere,
+    /// Ready nodes keep their connections to pods on nodes that are not Ready.
+    NoIsolation,
+    /// Gateways other than the holder's pass responses for 15 s after a grant, if the holder was silent for under 5 s.
+    GateLease,
+    /// A gateway ignores the record that comes with its routes.
+    GateOnlyFromDaemon,
+    /// The leader stays armed while a node is down.
+    IgnoresAbsentNode,
+    /// A node hears of a record only from the leader.
+    FollowersSendNoRecord,
+    /// The lost span ends at the capture plus the loss.
+    LostSpanFromCapture,
+    /// The lost span ends a lease after the holder's last grant.
+    LostSpanFromSilence,
+    /// A node applies a record only when it is on the disk.
+    SyncsBeforeApplying,
+    /// The leader arms although the holder is a worker and the standby's node is a server.
+    ArmsWithStandbyOnServer,
+    /// The leader stays armed although an election may outlast a lease.
+    IgnoresSlowElections,
+    /// The standby's node limits its grants even without a leader.
+    NoUnlimitedGrants,
+    /// The standby's node still reports its earlier grants after an unlimited one.
+    RemembersAfterUnlimitedGrant,
 }
 
 /// Each bug, the kind of run that finds it, and the promise that it breaks.
@@ -99,5 +133,23 @@ pub const BUGS: &[(FailoverBug, ModelScenario, BrokenPromise)] = {
         (IgnoresPlannedWork, Routine, NeedlessPromotion),
         (DisarmsForDeadHolder, HolderLoss, SiteBackLate),
         (ReportsWithoutAnswers, HolderLoss, SiteBackLate),
+        (RequestsWithoutAnswers, HolderLoss, SiteBackLate),
+        (GranterLostInRestart, HolderLoss, SiteBackLate),
+        (LateGrantIsContact, Routine, StalledSite),
+        (OwnNamespaceOnHolder, LateReturn, OldCopyServesVisitor),
+        (OwnNamespaceElsewhere, LateReturn, OldCopyServesVisitor),
+        (NoIsolation, LateReturn, OldCopyServesVisitor),
+        (GateLease, LateReturn, OldCopyServesVisitor),
+        (GateOnlyFromDaemon, LateReturn, OldCopyServesVisitor),
+        (GateOnlyFromDaemon, Routine, StalledSite),
+        (IgnoresAbsentNode, Routine, StalledSite),
+        (FollowersSendNoRecord, Routine, StalledSite),
+        (LostSpanFromCapture, LateReturn, LostSpanTooShort),
+        (LostSpanFromSilence, LateReturn, LostSpanTooShort),
+        (SyncsBeforeApplying, Routine, Freeze),
+        (ArmsWithStandbyOnServer, Routine, Freeze),
+        (IgnoresSlowElections, Routine, Freeze),
+        (NoUnlimitedGrants, Routine, Freeze),
+        (RemembersAfterUnlimitedGrant, Races, TwoWriters),
     ]
 };

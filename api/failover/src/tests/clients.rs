@@ -1,22 +1,24 @@
 //! The numbered writes of visitors and pods, the gateways that drive the real `ResponseGate`, and the checks.
 //!
 //! Every node runs a gateway and an application. A visitor's write passes a gateway and the application of any Ready
-//! node. The checks use the true time, and nothing that the protocol has recorded except the stated loss.
+//! node, which may be a proxy with pooled connections to the other nodes. Some sites are in another namespace that
+//! shares the database. The checks use the true time, and nothing that the protocol has recorded except the stated loss.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     bugs::FailoverBug,
     nodes::StandbyCapture,
-    world::{FailoverWorld, MACHINES_MAX, MS, ModelEvent, ModelMessage, SECOND},
+    world::{FailoverWorld, MACHINES_MAX, ModelEvent, ModelMessage, SECOND},
 };
-use crate::{GateTicket, GateVerdict, loss::FREEZE_LATENCY};
+use crate::{FailoverRecord, GateTicket, GateVerdict, NodeLease, ResponseGate, loss::FREEZE_LATENCY};
 
 /// How long an application keeps the database's address.
 const ADDRESS_LIFETIME: u64 = 30 * SECOND;
 
-/// How long a gateway may hold a response while nothing is wrong with the holder.
-const HOLD_MAX: u64 = 6 * SECOND;
+/// How long a gateway may hold a response while nothing is wrong with the holder. The longest cases are a node that is
+/// down for the leader only after 8 s, and a leader that dies with the standby.
+const HOLD_MAX: u64 = 13 * SECOND;
 
 /// A lease of 15 s and the time to freeze, on a clock that is slow by a tenth.
 const RUN_AFTER_PAUSE_MAX: u64 = 18 * SECOND;
@@ -26,8 +28,12 @@ pub enum BrokenPromise {
     /// The old copy has written after the new one started, and a stopped clock does not explain it.
     TwoWriters,
     OldAcknowledgementToVisitor,
+    /// The same, for a write from after the new copy started.
+    OldCopyServesVisitor,
     OldAcknowledgementToPod,
     LossExceedsBound,
+    LostSpanTooShort,
+    WrongStatus,
     PartOfGroup,
     SiteBackLate,
     NoNewStandby,
@@ -42,6 +48,9 @@ pub struct NumberedWrite {
     /// Orders the writes of all copies. The database assigns it.
     number: u64,
     visitor: Option<(usize, GateTicket)>,
+    is_from_other_namespace: bool,
+    /// The proxy's node, and its connection.
+    proxy: Option<(usize, u64)>,
     connection: u64,
     /// The copy, the machine and the time of its execution, and how long that machine's clock had stood still.
     n_promotions: u64,
@@ -68,6 +77,8 @@ pub struct FailoverOracle {
     pub n_fenced_writes: u64,
     n_writes: u64,
     last_acknowledged: BTreeMap<u64, NumberedWrite>,
+    /// When each copy executed the latest write that a visitor or a Ready node has seen acknowledged.
+    last_seen: BTreeMap<u64, u64>,
 }
 
 pub struct ModelPromotion {
@@ -79,7 +90,7 @@ pub struct ModelPromotion {
 
 impl FailoverWorld {
     pub fn start_write(&mut self) {
-        self.schedule(0..500 * MS, ModelEvent::Client);
+        self.schedule(0..self.write_pause, ModelEvent::Client);
         let node = self.any_machine();
         if !self.is_running(node) {
             return;
@@ -88,21 +99,47 @@ impl FailoverWorld {
             return self.send_write(node, NumberedWrite::default());
         }
 
-        let Some(lease) = &self.machines[node].lease else { return };
         let routes = self.assigned(node);
-        let ticket =
-            GateTicket::of(if self.has(FailoverBug::TicketFromLease) { lease.record() } else { &routes.record });
+        let lease = self.machines[node].lease.as_ref().filter(|_| self.has(FailoverBug::TicketFromLease));
+        let ticket = GateTicket::of(lease.map_or(&routes.record, NodeLease::record));
         let endpoints = Vec::from_iter((0..MACHINES_MAX).filter(|other| routes.is_ready[*other]));
         if !endpoints.is_empty() {
             let application = self.pick(&endpoints);
-            let write = NumberedWrite { visitor: Some((node, ticket)), ..NumberedWrite::default() };
+            let is_from_other_namespace = self.chance(300);
+            let write =
+                NumberedWrite { visitor: Some((node, ticket)), is_from_other_namespace, ..NumberedWrite::default() };
             self.send(node, application, ModelMessage::Visit(write));
+        }
+    }
+
+    pub fn receive_visit(&mut self, node: usize, write: NumberedWrite) {
+        let backend = self.any_machine();
+        if self.chance(700) || self.blocks(&self.assigned(node).record, backend) {
+            return self.send_write(node, write);
+        }
+        let proxy = Some((node, self.machines[node].connection));
+        self.send(node, backend, ModelMessage::ProxyRequest(NumberedWrite { proxy, ..write }));
+    }
+
+    pub fn receive_at_proxy(&mut self, from: usize, node: usize, write: NumberedWrite) {
+        let is_open = write.proxy == Some((node, self.machines[node].connection));
+        if is_open && !self.blocks(&self.assigned(node).record, from) {
+            self.acknowledge_to_pod(node, NumberedWrite { proxy: None, ..write });
+        }
+    }
+
+    /// Whether a node with this record drops the packets of the peer's pods.
+    pub fn blocks(&self, record: &FailoverRecord, peer: usize) -> bool {
+        match self.bug {
+            Some(FailoverBug::NoDroppedAddresses) => false,
+            Some(FailoverBug::NoIsolation) if record.isolated.contains(&self.names[peer]) => false,
+            _ => record.blocks(&self.names[peer]),
         }
     }
 
     pub fn send_write(&mut self, node: usize, write: NumberedWrite) {
         let record = &self.assigned(node).record;
-        let is_open = |peer: usize| !record.blocks(&self.names[peer]) || self.has(FailoverBug::NoDroppedAddresses);
+        let is_open = |peer: usize| !self.blocks(record, peer);
         let cached = self.machines[node].database_address;
         let usable = cached.filter(|(peer, since)| is_open(*peer) && self.now < since + ADDRESS_LIFETIME);
         let (peer, since) = usable.unwrap_or((self.index(&record.holder), self.now));
@@ -135,11 +172,17 @@ impl FailoverWorld {
     }
 
     pub fn receive_acknowledgement(&mut self, node: usize, write: NumberedWrite) {
-        if write.connection != self.machines[node].connection {
-            return;
+        if write.connection == self.machines[node].connection {
+            self.acknowledge_to_pod(node, write);
         }
-        if self.replacement(&write).is_some() && self.committed.is_ready[node] {
-            self.fail(BrokenPromise::OldAcknowledgementToPod);
+    }
+
+    fn acknowledge_to_pod(&mut self, node: usize, write: NumberedWrite) {
+        if self.committed.is_ready[node] {
+            self.note_seen(write);
+            if self.replacement(&write).is_some() {
+                self.fail(BrokenPromise::OldAcknowledgementToPod);
+            }
         }
 
         let last = self.oracle.last_acknowledged.entry(write.n_promotions).or_insert(write);
@@ -147,7 +190,9 @@ impl FailoverWorld {
             *last = write;
         }
         self.check_loss(write);
-        if let Some((gateway, _)) = write.visitor {
+        if let Some((proxy, _)) = write.proxy {
+            self.send(node, proxy, ModelMessage::ProxyResponse(write));
+        } else if let Some((gateway, _)) = write.visitor {
             self.send(node, gateway, ModelMessage::Response(write));
         }
     }
@@ -179,7 +224,7 @@ impl FailoverWorld {
     /// Notes that the database has started on this node.
     pub fn record_start(&mut self, node: usize) {
         let entry = self.assigned(node);
-        let (n_promotions, stated_loss) = (entry.record.n_promotions, entry.stated_loss);
+        let (n_promotions, stated_loss, lost_until) = (entry.record.n_promotions, entry.stated_loss, entry.lost_until);
         if n_promotions <= self.oracle.promotions.len() as u64 {
             return;
         }
@@ -188,6 +233,9 @@ impl FailoverWorld {
         self.oracle.promotions.push(ModelPromotion { last_number: self.oracle.n_writes, capture, stated_loss });
         if let Some(last) = self.oracle.last_acknowledged.get(&(n_promotions - 1)) {
             self.check_loss(*last);
+        }
+        if self.oracle.last_seen.get(&(n_promotions - 1)).is_some_and(|executed| *executed > lost_until) {
+            self.fail(BrokenPromise::LostSpanTooShort);
         }
         if self.oracle.expects_no_outage {
             self.fail(BrokenPromise::NeedlessPromotion);
@@ -202,28 +250,54 @@ impl FailoverWorld {
     }
 
     fn judge_response(&self, gateway: usize, response: &HeldResponse) -> GateVerdict {
-        let Some(lease) = &self.machines[gateway].lease else { return GateVerdict::Hold };
-        let (_, ticket) = response.write.visitor.unwrap();
-        let (gate, now) = (lease.gate(), self.uptime(gateway));
+        let (machine, write, now) = (&self.machines[gateway], response.write, self.uptime(gateway));
+        let daemon = machine.lease.as_ref().map(NodeLease::gate);
+        let gate = match (self.bug, daemon) {
+            (Some(FailoverBug::GateOnlyFromDaemon | FailoverBug::RecordLostInReboot), Some(gate)) => gate,
+            (Some(FailoverBug::GateOnlyFromDaemon), None) => return GateVerdict::Pass,
+            _ => ResponseGate::of(&self.assigned(gateway).record).or_daemon(daemon),
+        };
+
+        let (_, ticket) = write.visitor.unwrap();
+        let verdict = gate.verdict(ticket, response.arrived, now);
+        let is_on_holder = gateway == write.machine;
+        let has_lease = !is_on_holder && now < machine.gate_lease;
         match self.bug {
             Some(FailoverBug::NoGate) => GateVerdict::Pass,
-            Some(FailoverBug::GateOnlyOnHolder) if gateway != response.write.machine => GateVerdict::Pass,
+            Some(FailoverBug::GateOnlyOnHolder) if !is_on_holder => GateVerdict::Pass,
+            Some(FailoverBug::OwnNamespaceOnHolder) if write.is_from_other_namespace && is_on_holder => {
+                GateVerdict::Pass
+            }
+            Some(FailoverBug::OwnNamespaceElsewhere) if write.is_from_other_namespace && !is_on_holder => {
+                GateVerdict::Pass
+            }
+            Some(FailoverBug::GateLease) if verdict == GateVerdict::Hold && has_lease => GateVerdict::Pass,
             Some(FailoverBug::GateTrustsEarlierGrant) => gate.verdict(ticket, Duration::ZERO, now),
             Some(FailoverBug::GateTrustsLateGrant) => gate.verdict(ticket, response.arrived, Duration::ZERO),
-            Some(FailoverBug::NoTicket) => gate.verdict(GateTicket::of(lease.record()), response.arrived, now),
-            _ => gate.verdict(ticket, response.arrived, now),
+            Some(FailoverBug::NoTicket) if gate.n_promotions > 0 && verdict == GateVerdict::Reject => GateVerdict::Pass,
+            _ => verdict,
         }
+    }
+
+    fn note_seen(&mut self, write: NumberedWrite) {
+        let executed = self.oracle.last_seen.entry(write.n_promotions).or_default();
+        *executed = write.executed.max(*executed);
     }
 
     fn acknowledge_to_visitor(&mut self, gateway: usize, response: &HeldResponse) {
         let write = response.write;
         self.oracle.served[gateway] = (write.n_promotions, write.executed);
+        self.note_seen(write);
         let Some(promotion) = self.replacement(&write) else { return };
+        let is_new = write.number > promotion.last_number;
 
         // No protocol can recall a response that was confirmed, and then paused on its way out.
         let was_paused = self.machines[gateway].clock_resumed.is_some_and(|resumed| resumed > response.time);
-        if write.number > promotion.last_number || !was_paused {
+        if is_new || !was_paused {
             self.fail(BrokenPromise::OldAcknowledgementToVisitor);
+        }
+        if is_new {
+            self.fail(BrokenPromise::OldCopyServesVisitor);
         }
     }
 

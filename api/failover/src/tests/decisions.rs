@@ -16,6 +16,10 @@ fn instant(boot: u64, uptime: u64) -> BootInstant {
     BootInstant { boot, uptime: seconds(uptime) }
 }
 
+fn limited(sent: BootInstant) -> LeaseGrant {
+    LeaseGrant { sent, is_unlimited: false }
+}
+
 fn record(phase: FailoverPhase) -> FailoverRecord {
     FailoverRecord { phase, standby: Some("n2".into()), ..FailoverRecord::new("n1".into()) }
 }
@@ -40,10 +44,11 @@ fn a_late_request_does_not_shorten_the_loss() {
     let armed = record(FailoverPhase::Armed);
     let mut granter = LeaseGranter::default();
     let mut grants = |record: &FailoverRecord, sent| {
-        let grant = granter.grant(record, &record.holder, LeaseRequest { n_promotions: 0, sent }, seconds(1));
+        let request = LeaseRequest { n_promotions: 0, version: 1, sent };
+        let grant = granter.grant(record, &record.holder, request, seconds(0), seconds(1));
         (grant.is_some(), granter.history(seconds(1)).unwrap().holder_sent)
     };
-    assert_eq!(grants(&armed, instant(1, 50)), (true, instant(1, 50)));
+    assert_eq!(grants(&record(FailoverPhase::Disarmed), instant(1, 50)), (true, instant(1, 50)));
     assert_eq!(grants(&armed, instant(1, 40)), (true, instant(1, 50)));
     assert_eq!(grants(&armed, instant(2, 60)), (false, instant(1, 50)));
     assert_eq!(grants(&record(FailoverPhase::Disarmed), instant(2, 5)), (true, instant(2, 5)));
@@ -53,12 +58,31 @@ fn a_late_request_does_not_shorten_the_loss() {
 fn only_a_grant_of_a_request_of_this_boot_gives_a_lease() {
     let mut lease = NodeLease::new("n1".into(), 2, record(FailoverPhase::Armed));
     lease.request(None, seconds(10)).unwrap();
-    lease.accept(LeaseGrant { sent: instant(1, 10) });
-    lease.accept(LeaseGrant { sent: instant(2, 11) });
+    lease.accept(limited(instant(1, 10)), seconds(10));
+    lease.accept(limited(instant(2, 11)), seconds(10));
     assert!(!lease.permit().allows(seconds(10)));
 
-    lease.accept(LeaseGrant { sent: instant(2, 10) });
+    lease.accept(limited(instant(2, 10)), seconds(10));
     assert_eq!(lease.permit(), RunPermit::Until(seconds(25)));
+}
+
+#[test]
+fn an_unlimited_grant_is_valid_only_for_the_armed_record_that_both_nodes_have() {
+    let armed = record(FailoverPhase::Armed);
+    let mut lease = NodeLease::new("n1".into(), 1, armed.clone());
+    let grant = |record: &FailoverRecord, request| {
+        LeaseGranter::default().grant(record, &record.holder, request, seconds(60), seconds(60)).unwrap()
+    };
+    let (_, first) = lease.request(None, seconds(10)).unwrap();
+    let (_, second) = lease.request(None, seconds(11)).unwrap();
+    assert!(!grant(&record(FailoverPhase::Arming), first).is_unlimited);
+    assert!(!grant(&armed.next(FailoverPhase::Armed), first).is_unlimited);
+    lease.accept(grant(&armed, first), seconds(11));
+    assert_eq!(lease.permit(), RunPermit::Unlimited);
+
+    lease.learn(&armed.next(FailoverPhase::Armed), seconds(12));
+    lease.accept(grant(&armed, second), seconds(12));
+    assert_eq!(lease.permit(), RunPermit::Until(seconds(27)));
 }
 
 #[test]
@@ -70,11 +94,11 @@ fn responses_that_arrive_during_a_request_share_the_next_one() {
 
     let (_, first) = lease.request(Some(at(0)), at(1)).unwrap();
     assert_eq!(lease.request(Some(at(3)), at(4)), None);
-    lease.accept(LeaseGrant { sent: first.sent });
+    lease.accept(limited(first.sent), at(4));
     assert_eq!([0, 2, 3].map(|time| verdict(&lease, time)), [GateVerdict::Pass, GateVerdict::Hold, GateVerdict::Hold]);
 
     let (_, second) = lease.request(Some(at(3)), at(5)).unwrap();
-    lease.accept(LeaseGrant { sent: second.sent });
+    lease.accept(limited(second.sent), at(6));
     assert_eq!([2, 3].map(|time| verdict(&lease, time)), [GateVerdict::Pass; 2]);
     assert_eq!(lease.request(None, at(6)), None);
 }
@@ -96,6 +120,7 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
     }
     let servers = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(0)));
     let one_down = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(5 * index as u64)));
+    let without_holder = [1, 2, 3].map(|index| (nodes[index].clone(), seconds(0)));
     let good = FailoverFacts {
         policy: FailoverPolicy::new(seconds(30), seconds(15)).ok(),
         standby: Some(&nodes[1]),
@@ -103,6 +128,7 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
         nodes: &nodes[..3],
         connected: &[],
         servers: &servers,
+        election_timeout: seconds(1),
         has_planned_work: false,
     };
     let decide = |record: &FailoverRecord, facts| arbiter.decide(record, &facts, seconds(1));
@@ -116,6 +142,8 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
         (&without_standby, FailoverFacts { standby: None, ..good }, FailoverObstacle::NoStandby),
         (&disarmed, FailoverFacts { servers: &servers[..2], ..good }, FailoverObstacle::TooFewServers),
         (&disarmed, FailoverFacts { servers: &one_down, ..good }, FailoverObstacle::NoSpareServer),
+        (&disarmed, FailoverFacts { servers: &without_holder, ..good }, FailoverObstacle::StandbyOnServer),
+        (&disarmed, FailoverFacts { election_timeout: seconds(6), ..good }, FailoverObstacle::SlowElections),
         (&disarmed, FailoverFacts { has_planned_work: true, ..good }, FailoverObstacle::PlannedWork),
         (&disarmed, FailoverFacts { captures: Some(&old), ..good }, FailoverObstacle::StandbyBehind(Some(seconds(70)))),
     ];
@@ -124,7 +152,7 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
         assert_eq!(decide(record, facts), FailoverDecision::Keep(Some(obstacle)));
     }
 
-    // An absent node prevents arming, but is no reason to disarm.
+    // An absent node prevents arming, but a new leader gives it time to report before it disarms.
     let with_absent = FailoverFacts { nodes: &nodes, ..good };
     let absent = FailoverObstacle::NodeAbsent(nodes[3].clone());
     assert_eq!(decide(&disarmed, with_absent), FailoverDecision::Keep(Some(absent)));

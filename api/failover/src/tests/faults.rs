@@ -1,10 +1,13 @@
 //! The faults, and the kinds of runs that combine them.
 
+use std::time::Duration;
+
 use super::{
     clients::BrokenPromise,
-    world::{FailoverWorld, MS, ModelEvent, NEVER, SECOND},
+    servers::ELECTION_TIMEOUT,
+    world::{FailoverWorld, MACHINES_MAX, MS, ModelEvent, NEVER, SECOND, WRITE_PAUSE},
 };
-use crate::FailoverPhase;
+use crate::{FailoverObstacle, FailoverPhase};
 
 /// Each fault has its machine, and most have a duration.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +22,11 @@ pub enum ModelFault {
     StopAgent(usize, u64),
     StallAgent(usize, u64),
     StopDaemon(usize, u64),
+    StallDisk(usize, u64),
+    CutFromServers(usize, u64),
+    /// Sets the election timeout, as slow disks do.
+    SlowElections(u64),
+    Join,
     /// Separates two machines, which may be the same, from the others.
     Isolate([usize; 2], u64),
     CutIncoming(usize, u64),
@@ -46,6 +54,8 @@ pub enum ModelScenario {
     LateReturn,
     /// The standby stalls, a machine may reboot, and then the holder is lost.
     OldStandby,
+    /// The holder is lost, and something prevents the promotion. The status must say what.
+    BlockedPromotion,
     /// Faults at random times, on a network that loses and delays many messages.
     Chaos,
 }
@@ -58,6 +68,7 @@ impl FailoverWorld {
             ModelScenario::Races => self.run_races(),
             ModelScenario::LateReturn => self.return_late(),
             ModelScenario::OldStandby => self.stall_standby(),
+            ModelScenario::BlockedPromotion => self.block_promotion(),
             ModelScenario::Chaos => self.run_chaos(),
         }
         self.recover();
@@ -67,6 +78,7 @@ impl FailoverWorld {
     pub fn recover(&mut self) {
         (self.n_slow, self.n_raced, self.n_lost) = (0, 0, self.n_lost.min(10));
         self.latencies = Default::default();
+        (self.election_timeout, self.write_pause) = (ELECTION_TIMEOUT, WRITE_PAUSE);
         self.run_for(4 * SECOND);
         self.trace(format_args!("everything is repaired"));
         self.cuts = Default::default();
@@ -74,12 +86,19 @@ impl FailoverWorld {
         for machine in &mut self.machines {
             (machine.off_until, machine.paused_until, machine.server_down_until) = (0, 0, 0);
             (machine.agent_down_until, machine.agent_stuck_until, machine.daemon_down_until) = (0, 0, 0);
+            (machine.disk_stalled_until, machine.cut_from_servers_until) = (0, 0);
         }
 
         let since = self.now;
         let has_recovered = |world: &FailoverWorld| {
             let is_current = |(copy, time): &(u64, u64)| *copy == world.committed.record.n_promotions && *time > since;
-            world.is_armed() && world.oracle.served[..world.machines.len()].iter().all(is_current)
+            let is_only_worker = world.holder() == world.n_servers && world.machines.len() == world.n_servers + 1;
+            let is_settled = if is_only_worker {
+                world.is_armed() || world.status == Some(FailoverObstacle::StandbyOnServer)
+            } else {
+                world.is_armed()
+            };
+            is_settled && world.oracle.served[..world.machines.len()].iter().all(is_current)
         };
         if !self.run_until(120 * SECOND, has_recovered) {
             self.fail(BrokenPromise::NotArmedAgain);
@@ -127,7 +146,14 @@ impl FailoverWorld {
             }
             ModelFault::StopAgent(machine, duration) => self.machines[machine].agent_down_until = now + duration,
             ModelFault::StallAgent(machine, duration) => self.machines[machine].agent_stuck_until = now + duration,
-            ModelFault::StopDaemon(machine, duration) => self.machines[machine].daemon_down_until = now + duration,
+            ModelFault::StopDaemon(machine, duration) => self.stop_daemon(machine, duration),
+            ModelFault::StallDisk(machine, duration) => self.machines[machine].disk_stalled_until = now + duration,
+            ModelFault::CutFromServers(machine, duration) => {
+                self.machines[machine].cut_from_servers_until = now + duration
+            }
+            ModelFault::SlowElections(timeout) => self.election_timeout = Duration::from_micros(timeout),
+            ModelFault::Join if self.machines.len() < MACHINES_MAX => self.add_machine(),
+            ModelFault::Join => (),
             ModelFault::Isolate(inside, duration) => {
                 for outside in all.filter(|machine| !inside.contains(machine)) {
                     inside.iter().for_each(|machine| self.inject(ModelFault::CutLink(*machine, outside, duration)));
@@ -159,13 +185,8 @@ impl FailoverWorld {
     fn lose_holder(&mut self) {
         self.recover();
         let holder = self.holder();
-        if holder < self.n_servers && self.chance(300) {
-            // Elections make the holder the leader.
-            for _ in 0..8 {
-                let Some(leader) = self.leaders().next().filter(|leader| *leader != holder) else { break };
-                self.inject(ModelFault::StopServer(leader, SECOND));
-                self.recover();
-            }
+        if self.chance(300) {
+            self.elect(holder);
         }
         let calm = self.random(3 * SECOND..20 * SECOND);
         self.run_for(calm);
@@ -183,6 +204,9 @@ impl FailoverWorld {
             kind => ModelFault::Pause { machine: holder, duration: NEVER, stops_clock: kind == 5 },
         };
         self.inject(fault);
+        if self.chance(200) {
+            self.schedule(5 * SECOND..20 * SECOND, ModelEvent::Fault(ModelFault::StopDaemon(self.standby(), SECOND)));
+        }
 
         // The standby's node measures the delay. Of the 15 s that are promised, five are left for a slower database.
         let limit = self.delay() * 1000 / self.machines[self.standby()].clock_rate + 10 * SECOND;
@@ -200,38 +224,91 @@ impl FailoverWorld {
         }
     }
 
+    /// Causes a few elections, until this machine leads.
+    fn elect(&mut self, machine: usize) {
+        for _ in 0..8 {
+            let Some(leader) = self.leaders().find(|leader| *leader != machine && machine < self.n_servers) else {
+                break;
+            };
+            self.inject(ModelFault::StopServer(leader, SECOND));
+            self.recover();
+        }
+    }
+
     fn run_routine(&mut self) {
         self.oracle.expects_no_outage = true;
         self.recover();
+        if self.chance(400) {
+            self.elect(self.standby());
+        }
         for _ in 0..2 {
-            let machine = self.likely_machine();
             let duration = self.random(SECOND..60 * SECOND);
-            match self.random(0..9) {
-                0 => (0..self.n_servers).for_each(|server| self.inject(ModelFault::StopServer(server, duration))),
-                1 => self.inject(ModelFault::PowerOff(self.standby(), duration)),
-                2 => self.inject(ModelFault::StopAgent(machine, duration)),
-                // If the standby's node were to lead, this would cut the holder off from both.
-                3 if self.standby() >= self.n_servers => {
-                    self.inject(ModelFault::CutLink(self.holder(), self.standby(), duration));
-                }
-                4 => self.inject(ModelFault::StallRounds(duration)),
-                5 => self.lose_two_servers(duration),
-                6 => self.do_planned_work(&[ModelFault::PowerOff(machine, duration)], duration),
-                7 => self.upgrade(),
-                _ => {
-                    let fault = self.pick(&[ModelFault::Move, ModelFault::ChangeStandby, ModelFault::AddVolume]);
-                    self.inject(fault);
-                }
-            }
+            self.begin_routine_event(duration);
             self.run_for(duration);
             self.recover();
         }
     }
 
-    /// Loses a third machine, and later the standby's node.
+    fn begin_routine_event(&mut self, duration: u64) {
+        let (machine, holder, standby) = (self.likely_machine(), self.holder(), self.standby());
+        let standby_leads = self.leaders().any(|leader| leader == standby);
+        match self.random(0..16) {
+            0 => self.lose_all_servers(duration),
+            1 => self.inject(ModelFault::PowerOff(standby, duration)),
+            2 => self.inject(ModelFault::StopAgent(machine, duration)),
+            // If the standby's node leads, this cuts the holder off from both.
+            3 if !standby_leads => self.inject(ModelFault::CutLink(holder, standby, duration)),
+            4 => self.inject(ModelFault::StallRounds(duration)),
+            5 => self.lose_two_servers(duration),
+            6 => self.do_planned_work(machine, &[ModelFault::PowerOff(machine, duration)], duration),
+            7 => self.upgrade(),
+            8 if machine != standby => {
+                let latency = self.random(500 * MS..4 * SECOND);
+                let (from, to) = self.pick(&[(machine, standby), (standby, machine)]);
+                self.inject(ModelFault::SlowLink(from, to, latency));
+            }
+            9 if machine != holder => self.inject(ModelFault::CutLink(machine, standby, duration)),
+            10 if machine != holder => self.inject(ModelFault::StopDaemon(machine, duration)),
+            11 => {
+                self.inject(ModelFault::StallDisk(holder, NEVER));
+                self.inject(ModelFault::PowerOff(standby, duration));
+            }
+            12 => {
+                self.lose_all_servers(NEVER);
+                self.run_for(12 * SECOND);
+                self.inject(ModelFault::PowerOff(standby, duration));
+            }
+            13 => {
+                let timeout = self.pick(&[3200 * MS, 13 * SECOND, 26 * SECOND]);
+                self.inject(ModelFault::SlowElections(timeout));
+                self.run_for(3 * SECOND);
+                for leader in self.leaders() {
+                    let fault = if leader == holder { ModelFault::StopServer } else { ModelFault::PowerOff };
+                    self.inject(fault(leader, duration));
+                }
+            }
+            _ => {
+                let changes = [ModelFault::Move, ModelFault::ChangeStandby, ModelFault::AddVolume, ModelFault::Join];
+                let fault = self.pick(&changes);
+                self.inject(fault);
+            }
+        }
+    }
+
+    /// Turns the servers' machines off. If the holder is among them, it and the standby's node lose only the process.
+    fn lose_all_servers(&mut self, duration: u64) {
+        for server in 0..self.n_servers {
+            let is_spared = self.holder() < self.n_servers && [self.holder(), self.standby()].contains(&server);
+            let fault = if is_spared { ModelFault::StopServer } else { ModelFault::PowerOff };
+            self.inject(fault(server, duration));
+        }
+    }
+
+    /// Loses a third server or its machine, and later the standby's node.
     fn lose_two_servers(&mut self, duration: u64) {
         let third = (0..self.n_servers).find(|server| ![self.holder(), self.standby()].contains(server)).unwrap();
-        self.inject(ModelFault::PowerOff(third, NEVER));
+        let fault = self.pick(&[ModelFault::PowerOff(third, NEVER), ModelFault::StopServer(third, NEVER)]);
+        self.inject(fault);
         self.run_for(15 * SECOND);
         self.inject(ModelFault::PowerOff(self.standby(), duration));
     }
@@ -239,17 +316,19 @@ impl FailoverWorld {
     fn upgrade(&mut self) {
         for machine in 0..self.machines.len() {
             let stops = [ModelFault::StopServer, ModelFault::StopAgent, ModelFault::StopDaemon];
-            self.do_planned_work(&stops.map(|stop| stop(machine, 3 * SECOND)), 4 * SECOND);
+            self.do_planned_work(machine, &stops.map(|stop| stop(machine, 3 * SECOND)), 4 * SECOND);
         }
     }
 
-    /// Announces the work, and begins it when failover is disarmed.
-    fn do_planned_work(&mut self, faults: &[ModelFault], duration: u64) {
-        self.has_planned_work = true;
-        self.run_until(10 * SECOND, |world| world.committed.record.is_disarmed());
+    /// Announces the work. On the holder and on the standby's node, it begins when failover is disarmed.
+    fn do_planned_work(&mut self, machine: usize, faults: &[ModelFault], duration: u64) {
+        self.planned_work = Some(machine);
+        if [self.holder(), self.standby()].contains(&machine) {
+            self.run_until(10 * SECOND, |world| world.committed.record.is_disarmed());
+        }
         faults.iter().for_each(|fault| self.inject(*fault));
         self.run_for(duration);
-        self.has_planned_work = false;
+        self.planned_work = None;
     }
 
     fn run_races(&mut self) {
@@ -268,6 +347,13 @@ impl FailoverWorld {
             self.run_for(calm);
         }
 
+        if self.chance(150) {
+            // The holder is lost around the first unlimited grant, and around the return of the servers.
+            let (outage, calm) = (self.random(5 * SECOND..15 * SECOND), self.random(5 * SECOND..15 * SECOND));
+            self.lose_all_servers(outage);
+            self.run_for(calm);
+        }
+
         let (holder, other) = (self.holder(), self.any_machine());
         let duration = self.delay() + self.random(0..15 * SECOND);
         let is_paused = self.chance(600);
@@ -281,7 +367,7 @@ impl FailoverWorld {
             2 => self.inject(ModelFault::Isolate([holder, other], NEVER)),
             _ => {
                 self.inject(ModelFault::CutLink(holder, self.standby(), NEVER));
-                self.leaders().for_each(|leader| self.inject(ModelFault::CutLink(holder, leader, NEVER)));
+                self.inject(ModelFault::CutFromServers(holder, NEVER));
             }
         }
         self.run_for(duration + 15 * SECOND);
@@ -296,19 +382,28 @@ impl FailoverWorld {
         if holder == leader || third.is_none() {
             self.inject(ModelFault::Isolate([holder; 2], NEVER));
         }
-        self.inject(ModelFault::CutLink(holder, leader, NEVER));
+        self.inject(ModelFault::CutFromServers(holder, NEVER));
         if self.chance(800) {
             self.inject(ModelFault::Pause { machine: holder, duration: NEVER, stops_clock: true });
         }
 
         self.run_for(5 * SECOND);
-        if let Some(third) = third {
+        if self.machines.len() < MACHINES_MAX && self.chance(150) {
+            let new = self.machines.len();
+            for fault in [ModelFault::Join, ModelFault::CutFromServers(new, NEVER)] {
+                self.inject(fault);
+            }
+        } else if let Some(third) = third {
             let latency = self.pick(&[1800 * MS, 1800 * MS, 6 * SECOND]);
-            let cut = ModelFault::CutLink(third, leader, NEVER);
-            let faults: &[ModelFault] = match self.random(0..5) {
+            let cut = ModelFault::CutFromServers(third, NEVER);
+            let faults: &[ModelFault] = match self.random(0..6) {
                 0 => &[ModelFault::StallAgent(third, NEVER)],
                 1 => &[ModelFault::StopAgent(third, NEVER)],
                 2 => &[cut, ModelFault::PowerOff(third, 5 * SECOND)],
+                // The host of both machines is suspended.
+                3 => {
+                    &[cut, ModelFault::Pause { machine: third, duration: self.delay() + 3 * SECOND, stops_clock: true }]
+                }
                 _ => &[cut, ModelFault::SlowLink(standby, third, latency)],
             };
             faults.iter().for_each(|fault| self.inject(*fault));
@@ -316,6 +411,7 @@ impl FailoverWorld {
 
         let early = self.delay() - self.random(5 * SECOND..12 * SECOND);
         self.run_for(early);
+        self.write_pause = 100 * MS;
         if self.chance(600) {
             self.inject(ModelFault::Wake(holder));
         }
@@ -346,6 +442,40 @@ impl FailoverWorld {
         self.run_for(self.delay() + 15 * SECOND);
     }
 
+    fn block_promotion(&mut self) {
+        self.recover();
+        let (holder, standby) = (self.holder(), self.standby());
+        if !self.is_armed() {
+            return;
+        }
+
+        let third = (0..self.machines.len()).find(|node| ![holder, standby].contains(node)).unwrap();
+        let kind = self.random(0..3);
+        if kind == 0 {
+            self.inject(ModelFault::StallRounds(NEVER));
+            self.run_until(90 * SECOND, |world| world.committed.record.is_disarmed());
+            self.run_for(3 * SECOND);
+        }
+        self.inject(ModelFault::PowerOff(holder, NEVER));
+        self.run_for(5 * SECOND);
+        match kind {
+            1 => self.inject(ModelFault::StallAgent(third, NEVER)),
+            2 => self.inject(ModelFault::StopDaemon(standby, NEVER)),
+            _ => (),
+        }
+
+        self.run_for(self.delay() * 10 / 9 + 10 * SECOND);
+        let is_explained = |world: &FailoverWorld| match &world.status {
+            Some(FailoverObstacle::StandbyBehind(Some(_))) => kind == 0,
+            Some(FailoverObstacle::WaitingForNode(node)) => kind == 1 && *node == world.names[third],
+            Some(FailoverObstacle::StandbyAbsent(node)) => kind == 2 && *node == world.names[standby],
+            _ => false,
+        };
+        if !self.run_until(5 * SECOND, is_explained) {
+            self.fail(BrokenPromise::WrongStatus);
+        }
+    }
+
     fn run_chaos(&mut self) {
         self.recover();
         self.n_lost = self.pick(&[10, 100]);
@@ -364,7 +494,7 @@ impl FailoverWorld {
         let (machine, other) = (self.likely_machine(), self.likely_machine());
         let longest = self.pick(&[3 * SECOND, 20 * SECOND, 3 * self.delay()]);
         let duration = self.random(0..longest);
-        match self.random(0..16) {
+        match self.random(0..20) {
             0 | 1 => ModelFault::PowerOff(machine, duration),
             kind @ (2 | 3) => ModelFault::Pause { machine, duration, stops_clock: kind == 2 },
             4 => ModelFault::StopServer(machine, duration),
@@ -376,7 +506,11 @@ impl FailoverWorld {
             10 => ModelFault::CutOutgoing(machine, duration),
             11 | 12 => ModelFault::CutLink(machine, other, duration),
             13 => ModelFault::StallRounds(3 * duration),
-            _ => self.pick(&[ModelFault::ChangeStandby, ModelFault::AddVolume, ModelFault::Move]),
+            14 => ModelFault::StallDisk(machine, duration),
+            15 => ModelFault::CutFromServers(machine, duration),
+            16 => ModelFault::SlowLink(machine, other, duration.min(4 * SECOND)),
+            17 => ModelFault::SlowElections(self.pick(&[1, 3, 26]) * SECOND),
+            _ => self.pick(&[ModelFault::ChangeStandby, ModelFault::AddVolume, ModelFault::Move, ModelFault::Join]),
         }
     }
 

@@ -9,9 +9,10 @@ use super::{
 };
 use crate::{
     BootInstant, FailoverArbiter, FailoverDecision, FailoverFacts, FailoverRecord, FailoverReport, GrantContact,
+    lease::LEASE, loss::FREEZE_LATENCY,
 };
 
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an agent may be silent before its node is not Ready.
@@ -26,8 +27,9 @@ pub struct ModelEntry {
     pub standby: Option<usize>,
     /// A move has stopped the database.
     pub is_held: bool,
-    /// What the leader has said that the latest promotion loses.
+    /// What the leader has said that the latest promotion loses, and when the lost span ends.
     pub stated_loss: Duration,
+    pub lost_until: u64,
 }
 
 #[derive(Default)]
@@ -36,6 +38,9 @@ pub struct ModelServer {
     has_voted: bool,
     last: Option<Rc<ModelEntry>>,
     heard_leader: Duration,
+    /// The leader that a follower has last heard, and the newest entry that it knows to be committed.
+    followed: Option<usize>,
+    committed: Option<Rc<ModelEntry>>,
     election_due: Duration,
     n_votes: usize,
     pub leader: Option<Box<ModelLeader>>,
@@ -57,7 +62,16 @@ pub struct ModelLeader {
 impl ModelEntry {
     pub fn first(record: FailoverRecord) -> ModelEntry {
         let is_ready = [false; MACHINES_MAX];
-        ModelEntry { term: 0, index: 0, record, is_ready, standby: None, is_held: false, stated_loss: Duration::ZERO }
+        ModelEntry {
+            term: 0,
+            index: 0,
+            record,
+            is_ready,
+            standby: None,
+            is_held: false,
+            stated_loss: Duration::ZERO,
+            lost_until: 0,
+        }
     }
 }
 
@@ -135,11 +149,12 @@ impl FailoverWorld {
                     self.propose(to, unchanged);
                 }
             }
-            ModelMessage::Append(entry) => {
+            ModelMessage::Append { entry, committed } => {
                 server.observe(entry.term);
                 let mut index = 0;
                 if entry.term == server.term {
-                    (server.heard_leader, index) = (now, entry.index);
+                    (server.heard_leader, server.followed, index) = (now, Some(from), entry.index);
+                    server.committed = committed.or(server.committed.take());
                     if (entry.term, entry.index) > (server.last().term, server.last().index) {
                         server.last = Some(entry);
                     }
@@ -160,7 +175,7 @@ impl FailoverWorld {
                     self.send(to, from, ModelMessage::Assignments(entry));
                 }
             }
-            ModelMessage::Report(report) => self.hear_report(from, to, report),
+            ModelMessage::Report { call, report } => self.answer_report(from, to, call, report),
             _ => (),
         }
     }
@@ -173,7 +188,7 @@ impl FailoverWorld {
     fn campaign(&mut self, candidate: usize) {
         let misses_leader = |index: usize| {
             let server = &self.machines[index].server;
-            server.leader.is_none() && self.uptime(index) >= server.heard_leader + ELECTION_TIMEOUT
+            server.leader.is_none() && self.uptime(index) >= server.heard_leader + self.election_timeout
         };
         let now = self.uptime(candidate);
         if !misses_leader(candidate) || now < self.machines[candidate].server.election_due {
@@ -208,7 +223,9 @@ impl FailoverWorld {
 
     fn replicate(&mut self, leader: usize) {
         for other in (0..self.n_servers).filter(|other| *other != leader) {
-            self.send(leader, other, ModelMessage::Append(self.machines[leader].server.last().clone()));
+            let server = &self.machines[leader].server;
+            let committed = server.leader.as_ref().and_then(|leader| leader.committed.clone());
+            self.send(leader, other, ModelMessage::Append { entry: server.last().clone(), committed });
         }
     }
 
@@ -223,7 +240,10 @@ impl FailoverWorld {
 
         leader.committed = Some(last.clone());
         for node in 0..self.machines.len() {
-            self.send(index, node, ModelMessage::Record(last.clone()));
+            // This stands for the long poll of a daemon that has found the leader.
+            if self.machines[node].daemon.server == index {
+                self.send(index, node, ModelMessage::Record(last.clone()));
+            }
             self.send(index, node, ModelMessage::Assignments(last.clone()));
         }
         if last.index > self.committed.index {
@@ -237,18 +257,24 @@ impl FailoverWorld {
         }
     }
 
-    fn hear_report(&mut self, from: usize, to: usize, mut report: FailoverReport) {
+    fn answer_report(&mut self, from: usize, to: usize, call: u64, report: Option<FailoverReport>) {
         let now = self.uptime(to);
-        if self.has(FailoverBug::IgnoresLostContact) && report.contact == GrantContact::Lost {
-            report.contact = GrantContact::Pending;
+        let server = &mut self.machines[to].server;
+        let Some(leader) = &mut server.leader else {
+            let leader = server.followed.filter(|_| now < server.heard_leader + self.election_timeout);
+            let committed = server.committed.clone().filter(|_| self.bug != Some(FailoverBug::FollowersSendNoRecord));
+            return self.send(to, from, ModelMessage::Answer { call, committed, leader });
+        };
+
+        if let Some(mut report) = report {
+            if self.bug == Some(FailoverBug::IgnoresLostContact) && report.contact == GrantContact::Lost {
+                report.contact = GrantContact::Pending;
+            }
+            leader.reports[from] = Some(report.clone());
+            leader.arbiter.hear(report, now);
         }
-        let Some(leader) = &mut self.machines[to].server.leader else { return };
-        let answer = leader.committed.clone().filter(|entry| entry.record.version != report.version);
-        leader.reports[from] = Some(report.clone());
-        leader.arbiter.hear(report, now);
-        if let Some(entry) = answer {
-            self.send(to, from, ModelMessage::Record(entry));
-        }
+        let committed = leader.committed.clone();
+        self.send(to, from, ModelMessage::Answer { call, committed, leader: Some(to) });
     }
 
     /// Proposes the next change, unless one is pending. That is the precondition on the record's version.
@@ -287,9 +313,16 @@ impl FailoverWorld {
             self.wants_move = false;
             return Some(ModelEntry { is_held: true, ..entry.clone() });
         }
-        if entry.standby.is_none() || self.wants_other_standby {
+
+        // The standby of a worker belongs on another worker, if there is one.
+        let needs_worker = holder >= self.n_servers && self.machines.len() > self.n_servers + 1;
+        let is_misplaced = needs_worker
+            && !self.has(FailoverBug::ArmsWithStandbyOnServer)
+            && entry.standby.is_some_and(|node| node < self.n_servers);
+        if entry.standby.is_none() || self.wants_other_standby || is_misplaced {
             let node = self.any_machine();
-            if is_ready[node] && node != holder && Some(node) != entry.standby {
+            let is_suitable = !is_misplaced || node >= self.n_servers;
+            if is_ready[node] && node != holder && Some(node) != entry.standby && is_suitable {
                 self.wants_other_standby = false;
                 return Some(ModelEntry { standby: Some(node), ..entry.clone() });
             }
@@ -327,26 +360,35 @@ impl FailoverWorld {
 
     fn arbitrate(&mut self, index: usize, entry: &ModelEntry) -> Option<ModelEntry> {
         let now = self.uptime(index);
-        if self.has(FailoverBug::DisarmsForDeadHolder) {
-            let holder = self.index(&entry.record.holder);
-            let leader = self.machines[index].server.leader.as_mut()?;
-            leader.reports[holder].iter().for_each(|report| leader.arbiter.hear(report.clone(), now));
+        let holder = self.index(&entry.record.holder);
+        let leader = self.machines[index].server.leader.as_mut()?;
+        for (node, report) in leader.reports.iter().enumerate() {
+            let bug = if node == holder { FailoverBug::DisarmsForDeadHolder } else { FailoverBug::IgnoresAbsentNode };
+            if let Some(report) = report.as_ref().filter(|_| self.bug == Some(bug)) {
+                leader.arbiter.hear(report.clone(), now);
+            }
         }
 
         let leader = self.machines[index].server.leader.as_ref()?;
         let ready = (0..self.machines.len()).filter(|node| entry.is_ready[*node]);
         let ready_names = || Vec::from_iter(ready.clone().map(|node| self.names[node].clone()));
         let only_ready = self.has(FailoverBug::ArmsWithoutAllNodes).then(ready_names);
-        let awaited = ready.clone().filter(|_| !self.has(FailoverBug::NoWaitForNodes));
-        let connected = Vec::from_iter(awaited.map(|node| (self.names[node].clone(), leader.agents[node].2)));
-        let servers = Vec::from_iter((0..self.n_servers).map(|server| {
+        let applied = |node: usize| {
+            if self.has(FailoverBug::NoWaitForNodes) { entry.record.version } else { leader.agents[node].2 }
+        };
+        let connected = Vec::from_iter(ready.clone().map(|node| (self.names[node].clone(), applied(node))));
+        let mut servers = Vec::from_iter((0..self.n_servers).map(|server| {
             let heard =
                 if server == index || self.has(FailoverBug::NoQuorumRule) { now } else { leader.followers[server].0 };
             (self.names[server].clone(), now - heard)
         }));
+        if self.has(FailoverBug::ArmsWithStandbyOnServer) && holder >= self.n_servers {
+            servers.push((entry.record.holder.clone(), Duration::ZERO));
+        }
         let captures = leader.captures.as_ref().filter(|(node, list)| {
             Some(*node) == entry.standby && (list.len() == self.n_volumes || self.has(FailoverBug::JudgesFirstVolume))
         });
+        let is_planned = self.planned_work.is_some_and(|node| node == holder || Some(node) == entry.standby);
         let facts = FailoverFacts {
             policy: Some(self.policy),
             standby: entry.standby.map(|node| &self.names[node]),
@@ -354,20 +396,37 @@ impl FailoverWorld {
             nodes: only_ready.as_ref().unwrap_or(&self.names),
             connected: &connected,
             servers: &servers,
-            has_planned_work: (self.has_planned_work && !self.has(FailoverBug::IgnoresPlannedWork))
+            election_timeout: if self.has(FailoverBug::IgnoresSlowElections) {
+                Duration::ZERO
+            } else {
+                self.election_timeout
+            },
+            has_planned_work: (is_planned && !self.has(FailoverBug::IgnoresPlannedWork))
                 || self.wants_move
                 || entry.is_held,
         };
 
         match leader.arbiter.decide(&entry.record, &facts, now) {
-            FailoverDecision::Keep(_) => None,
+            FailoverDecision::Keep(obstacle) => {
+                self.status = obstacle;
+                None
+            }
             FailoverDecision::Write(record) => Some(ModelEntry { record, ..entry.clone() }),
             FailoverDecision::Promote { record, loss } => {
-                let stored = self.machines[self.index(&record.holder)].standby;
+                let standby = self.index(&record.holder);
+                let stored = self.machines[standby].standby;
+                let lost_until = match self.bug {
+                    Some(FailoverBug::LostSpanFromCapture) => stored?.time + loss.as_micros() as u64,
+                    Some(FailoverBug::LostSpanFromSilence) => {
+                        let silence = leader.reports[standby].as_ref()?.grants?.holder_silence;
+                        self.now - (silence * 10 / 11 - (LEASE + FREEZE_LATENCY) * 10 / 9).as_micros() as u64
+                    }
+                    _ => self.now,
+                };
                 if stored.is_none_or(|stored| stored.n_volumes < self.n_volumes) {
                     self.fail(BrokenPromise::PartOfGroup);
                 }
-                Some(ModelEntry { record, standby: None, stated_loss: loss, ..entry.clone() })
+                Some(ModelEntry { record, standby: None, stated_loss: loss, lost_until, ..entry.clone() })
             }
         }
     }

@@ -9,19 +9,21 @@ use std::{
 use super::{
     bugs::FailoverBug,
     clients::{BrokenPromise, FailoverOracle, HeldResponse, NumberedWrite},
+    daemons::ModelDaemon,
     faults::ModelFault,
     nodes::StandbyCapture,
-    servers::{ModelEntry, ModelServer},
+    servers::{ELECTION_TIMEOUT, ModelEntry, ModelServer},
 };
 use crate::{
-    BootInstant, FailoverNode, FailoverPhase, FailoverPolicy, FailoverRecord, FailoverReport, LeaseGrant, LeaseGranter,
-    LeaseRequest, NodeLease,
+    BootInstant, FailoverNode, FailoverObstacle, FailoverPhase, FailoverPolicy, FailoverRecord, FailoverReport,
+    LeaseGrant, LeaseGranter, LeaseRequest, NodeLease,
 };
 
 pub const MS: u64 = 1000;
 pub const SECOND: u64 = 1000 * MS;
 pub const NEVER: u64 = u64::MAX / 2;
 pub const MACHINES_MAX: usize = 5;
+pub const WRITE_PAUSE: u64 = 500 * MS;
 
 const TICK: u64 = 200 * MS;
 
@@ -37,6 +39,8 @@ pub struct FailoverWorld {
     pub n_volumes: usize,
     /// The newest committed entry. Only the checks and the faults read it.
     pub committed: Rc<ModelEntry>,
+    /// What a leader has last given as the obstacle.
+    pub status: Option<FailoverObstacle>,
     pub oracle: FailoverOracle,
     pub broken: BTreeSet<BrokenPromise>,
     /// Whether faults and commits are printed.
@@ -46,7 +50,7 @@ pub struct FailoverWorld {
     pub cuts: [[(u64, u64); MACHINES_MAX]; MACHINES_MAX],
     /// The additional delay of the messages from one machine to another.
     pub latencies: [[u64; MACHINES_MAX]; MACHINES_MAX],
-    /// How long a connection carries messages after its opposite direction was cut.
+    /// How long a connection carries messages after its opposite direction was cut, unless its user gives it up.
     pub half_open: u64,
     /// How many messages in a thousand are lost, and how many take seconds.
     pub n_lost: u64,
@@ -54,7 +58,11 @@ pub struct FailoverWorld {
     /// How many commits in a thousand are followed by a fault, which makes races likely.
     pub n_raced: u64,
 
-    pub has_planned_work: bool,
+    /// The longest time between two writes.
+    pub write_pause: u64,
+    pub election_timeout: Duration,
+    /// The machine that is about to be rebooted or upgraded.
+    pub planned_work: Option<usize>,
     pub wants_move: bool,
     pub wants_other_standby: bool,
     pub next_round: u64,
@@ -76,6 +84,9 @@ pub struct ModelMachine {
     /// The agent sends heartbeats, but applies nothing.
     pub agent_stuck_until: u64,
     pub daemon_down_until: u64,
+    pub disk_stalled_until: u64,
+    /// The agent and the daemon reach no server.
+    pub cut_from_servers_until: u64,
 
     pub boot: u64,
     /// The time at which the clock showed zero, if it had never stood still.
@@ -88,9 +99,14 @@ pub struct ModelMachine {
     inbox: Vec<(usize, ModelMessage)>,
 
     pub server: ModelServer,
+    pub daemon: ModelDaemon,
+    /// The record on the disk. The lease and the granter are in tmpfs, and survive a restart of the daemon.
+    pub stored: Option<FailoverRecord>,
     pub lease: Option<NodeLease>,
     pub granter: LeaseGranter,
     pub last_grant: Duration,
+    /// For `FailoverBug::GateLease`.
+    pub gate_lease: Duration,
     /// The agent's journal.
     pub assigned: Option<Rc<ModelEntry>>,
     pub has_met_server: bool,
@@ -115,16 +131,19 @@ pub enum ModelEvent {
 pub enum ModelMessage {
     VoteRequest { term: u64, last: (u64, u64) },
     Vote { term: u64 },
-    Append(Rc<ModelEntry>),
+    Append { entry: Rc<ModelEntry>, committed: Option<Rc<ModelEntry>> },
     Appended { term: u64, index: u64 },
     Heartbeat { index: u64, version: u64 },
-    Report(FailoverReport),
+    Report { call: u64, report: Option<FailoverReport> },
+    Answer { call: u64, committed: Option<Rc<ModelEntry>>, leader: Option<usize> },
     Assignments(Rc<ModelEntry>),
     Round(StandbyCapture),
     Record(Rc<ModelEntry>),
     Request(LeaseRequest),
-    Grant(LeaseGrant),
+    Grant { grant: LeaseGrant, is_holder_recent: bool },
     Visit(NumberedWrite),
+    ProxyRequest(NumberedWrite),
+    ProxyResponse(NumberedWrite),
     Write(NumberedWrite),
     Refusal,
     Acknowledgement(NumberedWrite),
@@ -139,30 +158,32 @@ impl FailoverWorld {
         let n_servers = pick(&[3, n_machines as u64]) as usize;
         let interval = pick(&[5, 15]) * SECOND;
         let delay = Duration::from_secs(pick(&[30, 30, 30, 45, 120]));
-        let names = Vec::from_iter((0..n_machines).map(|index| FailoverNode::from(format!("n{index}"))));
         let holder = pick(&[0, 1, 2, n_machines as u64 - 1]) as usize;
-        let first = Rc::new(ModelEntry::first(FailoverRecord::new(names[holder].clone())));
+        let first = Rc::new(ModelEntry::first(FailoverRecord::new(format!("n{holder}").into())));
 
         let mut world = FailoverWorld {
             now: 0,
             bug,
             policy: FailoverPolicy::new(delay, Duration::from_micros(interval)).unwrap(),
             interval,
-            names,
+            names: Vec::new(),
             machines: Vec::new(),
             n_servers,
             n_volumes: pick(&[1, 2]) as usize,
-            committed: first.clone(),
+            committed: first,
+            status: None,
             oracle: FailoverOracle::default(),
             broken: BTreeSet::new(),
             is_traced: false,
             cuts: Default::default(),
             latencies: Default::default(),
-            half_open: if bug == Some(FailoverBug::ReportsWithoutAnswers) { 4 * SECOND } else { SECOND },
+            half_open: pick(&[1, 15]) * SECOND,
             n_lost: pick(&[0, 10]),
             n_slow: 0,
             n_raced: 0,
-            has_planned_work: false,
+            write_pause: WRITE_PAUSE,
+            election_timeout: ELECTION_TIMEOUT,
+            planned_work: None,
             wants_move: false,
             wants_other_standby: false,
             next_round: 0,
@@ -170,14 +191,22 @@ impl FailoverWorld {
             events: BTreeMap::new(),
             n_events: 0,
         };
-        for index in 0..n_machines {
-            let clock_rate = world.pick(&[900, 1000, 1000, 1100]);
-            let (server, assigned) = (ModelServer::new(first.clone()), Some(first.clone()));
-            world.machines.push(ModelMachine { is_off: true, clock_rate, server, assigned, ..ModelMachine::default() });
-            world.schedule(0..TICK, ModelEvent::Tick(index));
+        for _ in 0..n_machines {
+            world.add_machine();
         }
         world.schedule(0..TICK, ModelEvent::Client);
         world
+    }
+
+    /// Adds a machine whose agent has the newest state, and whose daemon has no record yet.
+    pub fn add_machine(&mut self) {
+        let index = self.machines.len();
+        let clock_rate = self.pick(&[900, 1000, 1000, 1100]);
+        let (server, assigned) = (ModelServer::new(self.committed.clone()), Some(self.committed.clone()));
+        self.names.push(format!("n{index}").into());
+        self.machines.push(ModelMachine { clock_rate, server, assigned, ..ModelMachine::default() });
+        self.boot(index);
+        self.schedule(0..TICK, ModelEvent::Tick(index));
     }
 
     pub fn random(&mut self, range: std::ops::Range<u64>) -> u64 {
@@ -248,6 +277,15 @@ impl FailoverWorld {
             return;
         }
 
+        let client = match message {
+            ModelMessage::Heartbeat { .. } | ModelMessage::Report { .. } => Some(from),
+            ModelMessage::Assignments(_) | ModelMessage::Answer { .. } | ModelMessage::Record(_) => Some(to),
+            _ => None,
+        };
+        if client.is_some_and(|node| self.now < self.machines[node].cut_from_servers_until) {
+            return;
+        }
+
         let delay = match message {
             _ if from == to => 10..100,
             ModelMessage::Round(_) => 200 * MS..2 * SECOND,
@@ -299,9 +337,7 @@ impl FailoverWorld {
         self.tick_server(index, self.machines[index].n_ticks.is_multiple_of(2));
         self.tick_agent(index, is_full_second);
         self.poll_daemon(index);
-        if is_full_second {
-            self.report(index);
-        }
+        self.tick_daemon(index, is_full_second);
         self.check_freeze(index);
     }
 
@@ -311,14 +347,16 @@ impl FailoverWorld {
         let old = std::mem::take(&mut self.machines[index]);
         let first = || FailoverRecord { version: 1, phase: FailoverPhase::Disarmed, ..self.committed.record.clone() };
         let is_lost = self.has(FailoverBug::RecordLostInReboot);
-        let stored = old.lease.map(|lease| if is_lost { first() } else { lease.record().clone() });
+        let stored = old.stored.map(|record| if is_lost { first() } else { record });
         self.machines[index] = ModelMachine {
             boot,
             clock_origin: self.now,
             clock_rate: old.clock_rate,
             stood_still: old.stood_still,
             server: old.server.restarted(),
-            lease: stored.map(|record| NodeLease::new(self.names[index].clone(), boot, record)),
+            lease: stored.clone().map(|record| NodeLease::new(self.names[index].clone(), boot, record)),
+            stored,
+            cut_from_servers_until: old.cut_from_servers_until,
             assigned: old.assigned,
             standby: old.standby,
             ..ModelMachine::default()
@@ -358,8 +396,11 @@ impl FailoverWorld {
             ModelMessage::Round(capture) => self.store_standby(to, capture),
             ModelMessage::Record(entry) => self.learn_record(to, &entry.record),
             ModelMessage::Request(request) => self.answer_request(from, to, request),
-            ModelMessage::Grant(grant) => self.accept_grant(to, grant),
-            ModelMessage::Visit(write) => self.send_write(to, write),
+            ModelMessage::Answer { call, committed, leader } => self.accept_answer(to, call, committed, leader),
+            ModelMessage::Grant { grant, is_holder_recent } => self.accept_grant(to, grant, is_holder_recent),
+            ModelMessage::Visit(write) => self.receive_visit(to, write),
+            ModelMessage::ProxyRequest(write) => self.send_write(to, write),
+            ModelMessage::ProxyResponse(write) => self.receive_at_proxy(from, to, write),
             ModelMessage::Write(write) => self.execute_write(from, to, write),
             ModelMessage::Refusal => machine.database_address = None,
             ModelMessage::Acknowledgement(write) => self.receive_acknowledgement(to, write),
