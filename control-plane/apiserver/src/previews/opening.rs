@@ -193,7 +193,7 @@ fn creation(view: &View, parent: &Object, namespace: &str, annotations: Value) -
     Ok(requests)
 }
 
-/// Copies the registry logins that the parent has gained or changed. Any other Secret of the same name stays.
+/// Copies the registry logins that the parent has gained, or changed since the preview's Secret was written.
 fn changed_logins(view: &View, parent: &str, namespace: &str) -> Vec<Request> {
     let logins = view.objects(&SECRETS, Some(parent)).filter(|secret| is_registry_login(secret));
 
@@ -201,7 +201,9 @@ fn changed_logins(view: &View, parent: &str, namespace: &str) -> Vec<Request> {
     for login in logins.filter(|login| login.key.name() != SETTINGS_NAME) {
         let own = view.object(&Key::new(SECRETS, namespace, login.key.name()));
         let is_same = |own: &Object, field: &str| own.value().get(field) == login.value().get(field);
-        if own.is_none_or(|own| is_same(own, "type") && !is_same(own, "data")) {
+        let is_outdated = |own: &Object| own.revision < login.revision && !is_same(own, "data");
+        let is_replaceable = |own: &Object| is_same(own, "type") && own.value()["immutable"] != true;
+        if own.is_none_or(|own| is_outdated(own) && is_replaceable(own)) {
             let mut request = copy(login, &["type", "data"], namespace);
             request.options.force = true;
             requests.push(request);

@@ -267,7 +267,10 @@ async fn a_renewal_brings_the_new_and_changed_logins_of_the_parent() {
         succeeded(parent.open("pr-1").await);
         assert_eq!(succeeded(parent.ci.get(&format!("{own}/login")).await)["data"], login["data"]);
 
-        succeeded(parent.ci.patch(&format!("{own}/login"), MERGE, &json!({"stringData": data("ci")})).await);
+        let patch = json!({"stringData": data("ci")});
+        let replaced = succeeded(parent.ci.patch(&format!("{own}/login"), MERGE, &patch).await);
+        succeeded(parent.open("pr-1").await);
+        assert_eq!(succeeded(parent.ci.get(&format!("{own}/login")).await)["data"], replaced["data"]);
     }
     assert_eq!(succeeded(parent.ci.get(&format!("{own}/taken")).await)["type"], "Opaque");
 }
