@@ -556,8 +556,15 @@ impl PushedBlobs {
     pub fn remove_namespace(&self, namespace: &str, uid: &str) -> Result<(), ImageError> {
         let dir = self.directory(namespace)?;
         let alone = lock(&self.needed_at);
+        let marker = dir.with_extension(UID);
+        if fs::read(&marker).is_ok_and(|known| known != uid.as_bytes()) {
+            return Ok(());
+        }
+
+        // A successor that only fetches images writes no marker, and this one would protect its blobs.
+        remove_file(&marker)?;
         let files = children(&dir);
-        if files.is_empty() || fs::read(dir.with_extension(UID)).is_ok_and(|known| known != uid.as_bytes()) {
+        if files.is_empty() {
             return Ok(());
         }
         files.iter().try_for_each(|path| remove_file(path))?;

@@ -327,6 +327,10 @@ fn a_removed_namespace_leaves_only_the_layers_of_others() {
     };
     assert_eq!(Vec::from_iter(removed.layers.iter().map(is_stored)), [[true; 2], [false; 2]]);
     assert!(blobs.is_sealed("staging", &kept.manifest));
+
+    push(&laptop, &removed, &blobs, "preview").unwrap();
+    blobs.remove_namespace("preview", "third").unwrap();
+    assert!(!blobs.is_sealed("preview", &removed.manifest), "a successor that was never admitted is removed too");
 }
 
 #[test]
