@@ -49,8 +49,8 @@ impl GateTicket {
 }
 
 impl ResponseGate {
-    /// Returns the gate of a node without grants. The agent sends it with the routes, so that a gateway is fenced before
-    /// its daemon has a record, and hears of disarming while its daemon is dead.
+    /// Returns the gate of a node without grants. The agent sends it with the routes, so that a gateway is fenced
+    /// before its daemon has a record, and hears of disarming while its daemon is dead.
     pub fn of(record: &FailoverRecord) -> ResponseGate {
         let confirmed = (!record.is_disarmed()).then_some(Duration::ZERO);
         ResponseGate { version: record.version, n_promotions: record.n_promotions, confirmed }

@@ -3,8 +3,9 @@
 //! A node grants even if its record lists another standby. The sender may not have heard of that change yet, and no
 //! promotion can happen until it has.
 //!
-//! Without a leader, nobody could disarm failover if this node died too. So the node then forgets its grants. That rules
-//! out a promotion until failover is disarmed and armed again, which needs every node, so its grants can be unlimited.
+//! Without a leader, nobody could disarm failover if this node died too. So the node then forgets its grants. That
+//! rules out a promotion until failover is disarmed and armed again, which needs every node, so its grants can be
+//! unlimited.
 
 use std::time::Duration;
 

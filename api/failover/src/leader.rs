@@ -18,6 +18,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A server or a node is down after this long. It exceeds `REPORT_TIMEOUT`, so a dead holder is absent before that.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Shorter than the time after which a node reports that it gets no grants.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+
 /// With a longer election timeout, a lease may end before a new leader has disarmed failover.
 const ELECTION_MAX: Duration = Duration::from_secs(4);
 
@@ -149,12 +152,15 @@ impl Review<'_> {
         let (Some(policy), Some(standby)) = (facts.policy, standby) else {
             return self.enter(FailoverPhase::Disarmed);
         };
-        if self.lag().is_some() || (self.is_present(&record.holder) && self.obstacle().is_some()) {
+
+        // A holder that leads, and can send but not receive, would get failover disarmed without ever hearing of it.
+        let has_quorum = self.has_quorum(|_, silence| silence < QUORUM_TIMEOUT);
+        if self.lag().is_some() || (has_quorum && self.is_present(&record.holder) && self.obstacle().is_some()) {
             return self.enter(FailoverPhase::Disarmed);
         }
 
         let is_gone = self.grants().map(|grants| grants.holder_silence >= policy.delay());
-        if record.phase == FailoverPhase::Fencing && (is_gone == Some(false) || !self.is_present(standby)) {
+        if record.phase == FailoverPhase::Fencing && (is_gone == Some(false) || self.is_down(standby)) {
             return self.enter(FailoverPhase::Armed);
         }
         if !self.is_present(standby) {
@@ -221,10 +227,7 @@ impl Review<'_> {
             return Some(FailoverObstacle::SlowElections);
         }
 
-        let has_quorum_without = |lost: &FailoverNode| {
-            let others = facts.servers.iter().filter(|(server, silence)| server != lost && *silence < DOWN_TIMEOUT);
-            others.count() > facts.servers.len() / 2
-        };
+        let has_quorum_without = |lost| self.has_quorum(|server, silence| server != lost && silence < DOWN_TIMEOUT);
         if !has_quorum_without(&record.holder) || !has_quorum_without(standby) {
             return Some(FailoverObstacle::NoSpareServer);
         }
@@ -256,6 +259,11 @@ impl Review<'_> {
         let bound = self.facts.policy?.loss_bound();
         let loss = self.loss();
         loss.is_none_or(|loss| loss > bound).then_some(FailoverObstacle::StandbyBehind(loss))
+    }
+
+    fn has_quorum(&self, counts: impl Fn(&FailoverNode, Duration) -> bool) -> bool {
+        let servers = self.facts.servers;
+        servers.iter().filter(|(server, silence)| counts(server, *silence)).count() > servers.len() / 2
     }
 
     fn loss(&self) -> Option<Duration> {

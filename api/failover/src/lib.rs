@@ -33,12 +33,13 @@
 //! # Why it is safe
 //!
 //! - `Armed` is written only after every node has stored `Arming` and got a grant. So every node enforces the fences,
-//!   asks the right node, and ignores older records. Only a newer record lifts a fence.
+//!   asks the right node, and ignores older records. Only a newer record or an unlimited grant lifts a fence.
 //! - Disarming and promoting change the same record, so only one of them succeeds. A stale leader commits neither.
 //! - The standby's node stores `Fencing` before it reports, so its report stays true. The delay is at least 30 s, which
 //!   outlasts a lease even if both clocks are off by a tenth. The leader's clock does not matter.
-//! - After a reboot and before an unlimited grant, the standby's node forgets its grants, which prevents a promotion. It
-//!   remembers new ones only from the next `Disarmed` on. To arm again, every node must leave its unlimited grant behind.
+//! - After a reboot and before an unlimited grant, the standby's node forgets its grants, which prevents a promotion.
+//!   It remembers new ones only from the next `Disarmed` on. To arm again, every node must leave its unlimited grant
+//!   behind.
 //! - A paused machine can wake with a valid lease, because its clock stood still. The other two fences need no clock.
 //! - The loss is the time from the standby's capture to the end of the last lease, both on the holder's clock
 //!   (`loss.rs`). A standby that stalls therefore disarms failover, and never stops the pods.
@@ -53,13 +54,14 @@
 //! - An armed holder freezes if it reaches neither the standby's node nor a leader, and any other node holds its
 //!   responses until it hears from a server. So the loss of the standby's node and of the quorum within about 8 s of
 //!   each other stops the database. The holder cannot tell that from a partition.
-//! - A cut between the holder and a standby's node that is also the leader is such a partition, and ends in a promotion.
-//! - A holder that dies while failover is disarmed needs a person, also if it lost the standby's node or the leader only
-//!   seconds before.
+//! - A cut between the holder and a standby's node that is also the leader is such a partition, and ends in a
+//!   promotion.
+//! - A holder that dies while failover is disarmed needs a person, also if it lost the standby's node or the leader
+//!   only seconds before.
 //! - While a promotion waits for a node, all gated responses wait too.
 //!
 //! A `Duration` called `now` is the time since the boot of the caller's machine (`CLOCK_BOOTTIME`). The model in
-//! `tests/` runs these state machines under faults, and shows with a planted bug that each rule is needed.
+//! `tests/` runs these state machines under faults, and shows with planted bugs that the rules are needed.
 
 mod gate;
 mod granter;

@@ -2,7 +2,8 @@
 //!
 //! Every node runs a gateway and an application. A visitor's write passes a gateway and the application of any Ready
 //! node, which may be a proxy with pooled connections to the other nodes. Some sites are in another namespace that
-//! shares the database. The checks use the true time, and nothing that the protocol has recorded except the stated loss.
+//! shares the database. The checks use the true time, and nothing that the protocol has recorded except the stated
+//! loss.
 
 use std::{collections::BTreeMap, time::Duration};
 

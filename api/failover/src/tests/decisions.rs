@@ -119,7 +119,7 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
         arbiter.hear(FailoverReport { node, version: 1, contact: GrantContact::Granted, grants }, seconds(0));
     }
     let servers = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(0)));
-    let one_down = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(5 * index as u64)));
+    let one_down = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(10 * (index as u64 / 2))));
     let without_holder = [1, 2, 3].map(|index| (nodes[index].clone(), seconds(0)));
     let good = FailoverFacts {
         policy: FailoverPolicy::new(seconds(30), seconds(15)).ok(),
@@ -151,6 +151,11 @@ fn the_leader_says_why_it_does_not_arm_and_disarms_for_the_same_reasons() {
         assert_eq!(decide(&armed, facts), enters(&armed, FailoverPhase::Disarmed), "{obstacle:?}");
         assert_eq!(decide(record, facts), FailoverDecision::Keep(Some(obstacle)));
     }
+
+    // A leader that hears no quorum does not disarm, because it might not hear of the commit either.
+    let unheard = [0, 1, 2].map(|index| (nodes[index].clone(), seconds(2 * index as u64)));
+    let deaf = FailoverFacts { servers: &unheard, has_planned_work: true, ..good };
+    assert_eq!(decide(&armed, deaf), FailoverDecision::Keep(None));
 
     // An absent node prevents arming, but a new leader gives it time to report before it disarms.
     let with_absent = FailoverFacts { nodes: &nodes, ..good };

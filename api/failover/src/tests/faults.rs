@@ -77,11 +77,10 @@ impl FailoverWorld {
     /// Repairs everything. Failover must then be armed, with a new standby if needed, and every gateway must serve.
     pub fn recover(&mut self) {
         (self.n_slow, self.n_raced, self.n_lost) = (0, 0, self.n_lost.min(10));
-        self.latencies = Default::default();
-        (self.election_timeout, self.write_pause) = (ELECTION_TIMEOUT, WRITE_PAUSE);
+        (self.latencies, self.write_pause) = (Default::default(), WRITE_PAUSE);
         self.run_for(4 * SECOND);
         self.trace(format_args!("everything is repaired"));
-        self.cuts = Default::default();
+        (self.cuts, self.latencies, self.election_timeout) = (Default::default(), Default::default(), ELECTION_TIMEOUT);
         self.next_round = self.next_round.min(self.now + self.interval);
         for machine in &mut self.machines {
             (machine.off_until, machine.paused_until, machine.server_down_until) = (0, 0, 0);

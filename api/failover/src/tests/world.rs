@@ -359,6 +359,7 @@ impl FailoverWorld {
             cut_from_servers_until: old.cut_from_servers_until,
             assigned: old.assigned,
             standby: old.standby,
+            connection: old.connection + 1,
             ..ModelMachine::default()
         };
     }
