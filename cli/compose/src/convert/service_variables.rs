@@ -29,6 +29,8 @@ pub struct ServiceVariables {
     pub env_files: Vec<String>,
     /// The variables that the service's `build` uses, whether or not images are built now.
     pub build_variables: BTreeSet<String>,
+    /// Whether the service's image is built now.
+    pub is_built: bool,
     /// The arguments that the build passes on from a variable that is not set, if images are built now.
     pub unset_build_arguments: BTreeSet<String>,
     /// The variables of the build's secrets, which the builder reads from the shell.
@@ -81,6 +83,7 @@ pub fn service_variables(
                 "image" => drop(variables.settings.insert(SettingPlace::Image, ResolvedSetting::of(setting))),
                 "build" if !project.builds => (),
                 "build" => {
+                    variables.is_built = true;
                     variables.add_references("build", setting);
                     let unset = passed_arguments(setting).filter(|it| it.file.variable(&it.key, host).is_none());
                     variables.unset_build_arguments = unset.map(|argument| argument.key.to_string()).collect();

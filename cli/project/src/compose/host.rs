@@ -46,8 +46,6 @@ pub struct ProjectHost<'a> {
     recording: RefCell<ProjectRecording>,
     /// The files that a service has all variables of.
     whole_files: RefCell<BTreeSet<String>>,
-    /// The env files that the machine does not have, by their `env_file_key`.
-    absent_files: RefCell<BTreeSet<String>>,
     data_directories: RefCell<BTreeSet<String>>,
     /// Copied directories, each with a path in it that the copy leaves out.
     omitted: RefCell<BTreeSet<(String, String)>>,
@@ -78,7 +76,6 @@ impl<'a> ProjectHost<'a> {
             purpose,
             recording: source.restarted().into(),
             whole_files: RefCell::default(),
-            absent_files: RefCell::default(),
             data_directories: RefCell::default(),
             omitted: RefCell::default(),
             ignored: RefCell::default(),
@@ -128,7 +125,7 @@ impl<'a> ProjectHost<'a> {
     pub fn check_unstored(&self, services: &VariablesByService) -> Result<(), ProjectError> {
         let StoredProject { unstored, namespace, name, .. } = self.project;
         match self.purpose {
-            HostPurpose::Apply(_) => unstored.check(services, &self.absent_files.borrow(), namespace, name),
+            HostPurpose::Apply(_) => unstored.check(services, namespace, name),
             _ => Ok(()),
         }
     }
@@ -309,12 +306,7 @@ impl ComposeHost for ProjectHost<'_> {
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
-        let local = self.machine.env_file(path, usage)?;
-        if local.is_none() {
-            self.absent_files.borrow_mut().insert(self.stored_name(path));
-        }
-
-        let text = match (local, self.purpose) {
+        let text = match (self.machine.env_file(path, usage)?, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
             (None, _) if self.is_recalled(path) => String::new(),

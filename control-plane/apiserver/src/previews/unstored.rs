@@ -93,7 +93,8 @@ impl SourceVariables {
     /// Returns the name in a line of an env file, unless its value is empty and so cannot be lost.
     fn name_with_value<'a>(&self, line: &'a str) -> Option<&'a str> {
         let (start, has_value) = match line.split_once(['=', ':']) {
-            Some((start, value)) => (start, !["", "''", "\"\""].contains(&value.trim())),
+            // The last line of a wrapped Base64 value looks like a name that is followed by `=` or `==`.
+            Some((start, value)) => (start, !["", "=", "''", "\"\""].contains(&value.trim())),
             None => (line, self.environment.contains_key(line.trim())),
         };
         start.split_whitespace().last().filter(|_| has_value)

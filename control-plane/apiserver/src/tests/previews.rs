@@ -100,7 +100,8 @@ impl Parent {
 
         let Some(source) = source else { return };
         let value = ByteString(b"marked".into());
-        let manifests = vec![json!({"kind": "Secret", "data": {"KEY": value, "EMPTY": "", "MODE": value}})];
+        let manifests =
+            vec![json!({"kind": "Secret", "data": {"KEY": value, "EMPTY": "", "MODE": value, "marked": "PQ=="}})];
         let text = ReleaseContent { source, manifests, ..ReleaseContent::default() }.to_json().unwrap();
         let mut secret = ContentPart::compress(&text).unwrap().remove(0).into_secret(&name);
         secret["metadata"]["namespace"] = json!("default");

@@ -826,8 +826,16 @@ fn a_preview_needs_the_unstored_lines_of_an_env_file_that_the_job_is_missing() {
     }
 
     let mut own = parent.preview(names.clone());
-    assert_eq!(own.apply(TWO_FILES, &[("web.env", "KEY=job"), ("db.env", "PASS=job")]).unwrap(), "");
-    assert_eq!([own.secret_of("web"), own.secret_of("db")], ["KEY=job OTHER=stored", "PASS=job"]);
+    let error = own.apply(TWO_FILES, &[("web.env", "KEY=job"), ("db.env", "")]).unwrap_err();
+    assert_has(error, "`copepod -n staging-pr-1 env set KEY=VALUE PASS=VALUE --for db.env --project-name shop`");
+    assert_eq!(own.apply(TWO_FILES, &[("web.env", "KEY=job"), ("db.env", "KEY=\nPASS=job")]).unwrap(), "");
+    assert_eq!([own.secret_of("web"), own.secret_of("db")], ["KEY=job OTHER=stored", "KEY= PASS=job"]);
+
+    let defaults = [("defaults.env", "KEY=dev\nPASS=dev"), ("git", "defaults.env")];
+    for (files, is_refused) in [("defaults.env, db.env", true), ("db.env, defaults.env", false)] {
+        let services = format!("web: {{image: web, env_file: [{files}]}}");
+        assert_eq!(parent.preview(names.clone()).apply(&services, &defaults).is_err(), is_refused, "{files}");
+    }
 
     for (services, is_refused) in [
         ("web: {image: web, env_file: [{path: db.env, required: false}]}", true),
@@ -861,7 +869,7 @@ fn a_preview_needs_the_unstored_variables_that_it_refers_to() {
 
     for services in [
         "web: {image: web, command: 'web ${NEW:-dev}'}",
-        "web: {image: web, build: {args: ['A=${KEY:-dev}']}}",
+        "web: {image: 'web:${KEY:-latest}', build: {args: ['A=${KEY:-dev}']}}",
         "web: {image: web}, mail: {image: mail, profiles: [mail], environment: [A=$KEY]}",
     ] {
         assert_eq!(new_preview().apply(services, &[]).unwrap(), "", "{services}");

@@ -49,23 +49,20 @@ impl UnstoredVariables {
         files.find(|(path, _)| env_file_key(directory, &directory.join(path)) == file).map(|(_, names)| names)
     }
 
-    /// Refuses services that are missing one of the variables. The job does not have the env files `absent`.
-    pub fn check(
-        &self,
-        services: &VariablesByService,
-        absent: &BTreeSet<String>,
-        namespace: &str,
-        project: &str,
-    ) -> Result<(), ProjectError> {
+    /// Refuses services that are missing one of the variables.
+    pub fn check(&self, services: &VariablesByService, namespace: &str, project: &str) -> Result<(), ProjectError> {
         // The names by their env file, which references do not have.
         let mut missing: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
         for service in services.values() {
             for name in unset_references(service).filter(|name| self.references.contains(*name)) {
                 missing.entry(None).or_default().insert(name);
             }
-            for file in service.env_files.iter().filter(|file| absent.contains(*file)) {
+            for (index, file) in service.env_files.iter().enumerate() {
+                // In the parent, this file overrides the earlier ones.
+                let is_earlier = |other: &String| other != file && service.env_files[..index].contains(other);
                 for name in self.of_file(file).into_iter().flatten() {
-                    if !service.settings.contains_key(&SettingPlace::Environment(name.clone())) {
+                    let setting = service.settings.get(&SettingPlace::Environment(name.clone()));
+                    if setting.is_none_or(|setting| setting.env_file.as_ref().is_some_and(is_earlier)) {
                         missing.entry(Some(file)).or_default().insert(name);
                     }
                 }
@@ -86,7 +83,7 @@ impl UnstoredVariables {
         let message = format!("the preview would run without {names}, which its parent uses but has not stored");
         Err(ProjectError::new(message).hint(format!(
             "nothing was applied; run {}, and apply again. The parent's administrator can store the variables in the \
-             parent, so that new previews get them",
+             parent, for previews that are created afterwards",
             commands.join(" and ")
         )))
     }
@@ -95,7 +92,11 @@ impl UnstoredVariables {
 /// Returns the variables that a service uses, and that are not set. A build may use the default of a variable.
 fn unset_references(service: &ServiceVariables) -> impl Iterator<Item = &String> {
     let of_settings = service.settings.iter().flat_map(|(place, setting)| {
-        let is_of_build = matches!(place, SettingPlace::Other(path) if path.split('.').next() == Some("build"));
+        let is_of_build = match place {
+            SettingPlace::Environment(_) => false,
+            SettingPlace::Image => service.is_built,
+            SettingPlace::Other(path) => path.split('.').next() == Some("build"),
+        };
         let unset = setting.references.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
         unset.filter(move |name| !(is_of_build && setting.optional.contains(name)))
     });
