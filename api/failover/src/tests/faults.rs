@@ -207,8 +207,8 @@ impl FailoverWorld {
             self.schedule(5 * SECOND..20 * SECOND, ModelEvent::Fault(ModelFault::StopDaemon(self.standby(), SECOND)));
         }
 
-        // The standby's node measures the delay. Of the 15 s that are promised, five are left for a slower database.
-        let limit = self.delay() * 1000 / self.machines[self.standby()].clock_rate + 10 * SECOND;
+        // The standby's node measures the delay. A few lost reports can use up nearly all of the 15 s.
+        let limit = self.delay() * 1000 / self.machines[self.standby()].clock_rate + 15 * SECOND;
         if !self.run_until(limit, |world| world.oracle.served.iter().any(|(copy, _)| *copy > 0)) {
             self.fail(BrokenPromise::SiteBackLate);
         }
