@@ -191,7 +191,7 @@ async fn a_new_preview_gets_the_names_of_unstored_variables_but_no_value() {
         "environment": {"TOKEN": "marked-build", "MAIL": "marked-disabled", "BLANK": ""},
         "envFiles": {
             ".env": "URL=marked\n", "git.env": "KEY=marked\n", "mail.env": "SMTP=marked-disabled\n",
-            "web.env": "export KEY='first\nmarked=='\nEMPTY=\nMODE=marked-overridden\n",
+            "web.env": "export KEY='first\nquoted=='\nmarked==\nEMPTY=\nMODE=marked-overridden\n",
         },
         "tracked": ["git.env"], "used": ["TOKEN", "MAIL", "BLANK", "URL"],
     });

@@ -869,7 +869,7 @@ fn a_preview_needs_the_unstored_variables_that_it_refers_to() {
 
     for services in [
         "web: {image: web, command: 'web ${NEW:-dev}'}",
-        "web: {image: 'web:${KEY:-latest}', build: {args: ['A=${KEY:-dev}']}}",
+        "web: {image: 'web:${KEY:-latest}', build: {args: ['A=${KEY:-dev}']}}, job: {image: 'web:${KEY:-latest}'}",
         "web: {image: web}, mail: {image: mail, profiles: [mail], environment: [A=$KEY]}",
     ] {
         assert_eq!(new_preview().apply(services, &[]).unwrap(), "", "{services}");

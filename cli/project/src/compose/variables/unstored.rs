@@ -53,8 +53,10 @@ impl UnstoredVariables {
     pub fn check(&self, services: &VariablesByService, namespace: &str, project: &str) -> Result<(), ProjectError> {
         // The names by their env file, which references do not have.
         let mut missing: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
+        let built_images = Vec::from_iter(services.values().filter(|service| service.is_built).map(image_of));
         for service in services.values() {
-            for name in unset_references(service).filter(|name| self.references.contains(*name)) {
+            let is_built = built_images.contains(&image_of(service));
+            for name in unset_references(service, is_built).filter(|name| self.references.contains(*name)) {
                 missing.entry(None).or_default().insert(name);
             }
             for (index, file) in service.env_files.iter().enumerate() {
@@ -89,12 +91,16 @@ impl UnstoredVariables {
     }
 }
 
+fn image_of(service: &ServiceVariables) -> Option<&str> {
+    service.settings.get(&SettingPlace::Image)?.value.as_deref()
+}
+
 /// Returns the variables that a service uses, and that are not set. A build may use the default of a variable.
-fn unset_references(service: &ServiceVariables) -> impl Iterator<Item = &String> {
-    let of_settings = service.settings.iter().flat_map(|(place, setting)| {
+fn unset_references(service: &ServiceVariables, is_built: bool) -> impl Iterator<Item = &String> {
+    let of_settings = service.settings.iter().flat_map(move |(place, setting)| {
         let is_of_build = match place {
             SettingPlace::Environment(_) => false,
-            SettingPlace::Image => service.is_built,
+            SettingPlace::Image => is_built,
             SettingPlace::Other(path) => path.split('.').next() == Some("build"),
         };
         let unset = setting.references.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
