@@ -52,8 +52,10 @@
 //!   before the promotion, and within the stated loss.
 //! - The bound on the loss counts only the time in which the holder's clock ran.
 //! - An armed holder freezes if it reaches neither the standby's node nor a leader, and any other node holds its
-//!   responses until it hears from a server. So the loss of the standby's node and of the quorum within about 8 s of
-//!   each other stops the database. The holder cannot tell that from a partition.
+//!   responses until it hears from a server. So the loss of the standby's node and of the quorum at nearly the same
+//!   time stops the database. The holder cannot tell that from a partition. In the model, it continues if that node is
+//!   lost 12 s after the quorum, also if the leader survives and answers for 3 s more. A server whose disk has stalled
+//!   does not count towards the quorum.
 //! - A cut between the holder and a standby's node that is also the leader is such a partition, and ends in a
 //!   promotion.
 //! - A holder that dies while failover is disarmed needs a person, also if it lost the standby's node or the leader

@@ -34,7 +34,8 @@ pub struct LeaseGrant {
     pub is_unlimited: bool,
 }
 
-/// What each node tells the leader every second, and at once when `version` or `contact` changes.
+/// What each node tells the leader every second, and at once when `version` or `contact` changes. Under `Fencing`,
+/// the standby's node reports five times a second, because the promotion waits for its report.
 ///
 /// A node sends no report while its previous one is unanswered. Otherwise a holder that can send but not receive would
 /// get failover disarmed, and freeze without a replacement.

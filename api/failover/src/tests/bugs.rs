@@ -82,6 +82,8 @@ pub enum FailoverBug {
     IgnoresAbsentNode,
     /// A node hears of a record only from the leader.
     FollowersSendNoRecord,
+    /// The agent does not give its daemon a record that the daemon has missed.
+    AgentSendsNoRecord,
     /// The lost span ends at the capture plus the loss.
     LostSpanFromCapture,
     /// The lost span ends a lease after the holder's last grant.
@@ -144,6 +146,7 @@ pub const BUGS: &[(FailoverBug, ModelScenario, BrokenPromise)] = {
         (GateOnlyFromDaemon, Routine, StalledSite),
         (IgnoresAbsentNode, Routine, StalledSite),
         (FollowersSendNoRecord, Routine, StalledSite),
+        (AgentSendsNoRecord, Routine, StalledSite),
         (LostSpanFromCapture, LateReturn, LostSpanTooShort),
         (LostSpanFromSilence, LateReturn, LostSpanTooShort),
         (SyncsBeforeApplying, Routine, Freeze),

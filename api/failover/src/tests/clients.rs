@@ -17,9 +17,8 @@ use crate::{FailoverRecord, GateTicket, GateVerdict, NodeLease, ResponseGate, lo
 /// How long an application keeps the database's address.
 const ADDRESS_LIFETIME: u64 = 30 * SECOND;
 
-/// How long a gateway may hold a response while nothing is wrong with the holder. The longest cases are a node that is
-/// down for the leader only after 8 s, and a leader that dies with the standby.
-const HOLD_MAX: u64 = 13 * SECOND;
+/// How long a gateway may hold a response while nothing is wrong with the holder, unless a case allows more.
+pub const HOLD_MAX: u64 = 6 * SECOND;
 
 /// A lease of 15 s and the time to freeze, on a clock that is slow by a tenth.
 const RUN_AFTER_PAUSE_MAX: u64 = 18 * SECOND;
@@ -70,6 +69,8 @@ pub struct HeldResponse {
 pub struct FailoverOracle {
     /// Whether the run has only faults that must not disturb the database.
     pub expects_no_outage: bool,
+    /// How long a gateway may hold a response in such a run.
+    pub hold_max: u64,
     pub promotions: Vec<ModelPromotion>,
     /// The copy and the time of the latest write that each gateway has acknowledged.
     pub served: [(u64, u64); MACHINES_MAX],
@@ -87,6 +88,12 @@ pub struct ModelPromotion {
     last_number: u64,
     capture: StandbyCapture,
     stated_loss: Duration,
+}
+
+impl FailoverOracle {
+    pub fn new() -> FailoverOracle {
+        FailoverOracle { hold_max: HOLD_MAX, ..FailoverOracle::default() }
+    }
 }
 
 impl FailoverWorld {
@@ -210,8 +217,8 @@ impl FailoverWorld {
         }
         for response in std::mem::take(&mut self.machines[gateway].held) {
             let verdict = self.judge_response(gateway, &response);
-            if self.oracle.expects_no_outage && (verdict == GateVerdict::Reject || self.now > response.time + HOLD_MAX)
-            {
+            let is_late = self.now > response.time + self.oracle.hold_max;
+            if self.oracle.expects_no_outage && (verdict == GateVerdict::Reject || is_late) {
                 self.fail(BrokenPromise::StalledSite);
             }
             match verdict {

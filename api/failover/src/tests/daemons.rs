@@ -5,7 +5,7 @@ use std::{rc::Rc, time::Duration};
 use super::{
     bugs::FailoverBug,
     servers::ModelEntry,
-    world::{FailoverWorld, MS, ModelMessage},
+    world::{FailoverWorld, MACHINES_MAX, MS, ModelMessage},
 };
 use crate::{
     FailoverPhase, FailoverRecord, FailoverReport, GrantHistory, LeaseGrant, LeaseGranter, LeaseRequest, NodeLease,
@@ -18,11 +18,10 @@ const CALL_TIMEOUT: u64 = 1500 * MS;
 /// What a daemon loses when it restarts.
 #[derive(Default)]
 pub struct ModelDaemon {
-    /// The server that it takes for the leader.
-    pub server: usize,
-    is_connected: bool,
-    /// When the report in flight was sent, which also identifies the call.
-    call: Option<u64>,
+    /// The server that has answered as the leader. Without one, the daemon asks all servers at once.
+    pub leader: Option<usize>,
+    /// When the report in flight to each server was sent, which also identifies the call.
+    calls: [Option<u64>; MACHINES_MAX],
     is_report_due: bool,
     heard_leader: Option<Duration>,
     /// When the first request was sent after the latest grant.
@@ -57,12 +56,18 @@ impl FailoverWorld {
             return;
         }
         let now = self.uptime(node);
+        let record = self.machines[node].lease.as_ref().map(NodeLease::record);
+        let is_taking_over = record.is_some_and(|record| {
+            record.phase == FailoverPhase::Fencing && record.standby.as_ref() == Some(&self.names[node])
+        });
         let daemon = &mut self.machines[node].daemon;
         daemon.heard_leader.get_or_insert(now);
-        daemon.is_report_due |= is_report_due;
-        if daemon.call.is_some_and(|sent| self.now >= sent + CALL_TIMEOUT) {
-            daemon.turn_to((daemon.server + 1) % self.n_servers);
+        for server in 0..self.n_servers {
+            if daemon.calls[server].is_some_and(|sent| self.now >= sent + CALL_TIMEOUT) {
+                (daemon.calls[server], daemon.leader) = (None, None);
+            }
         }
+        daemon.is_report_due |= is_report_due || is_taking_over || daemon.leader.is_none();
         self.store_record(node);
         self.send_report(node);
     }
@@ -86,24 +91,30 @@ impl FailoverWorld {
         }
     }
 
-    pub fn accept_answer(&mut self, node: usize, call: u64, committed: Option<Rc<ModelEntry>>, leader: Option<usize>) {
+    pub fn accept_answer(
+        &mut self,
+        server: usize,
+        node: usize,
+        call: u64,
+        committed: Option<Rc<ModelEntry>>,
+        is_leader: bool,
+    ) {
         let now = self.uptime(node);
         let daemon = &mut self.machines[node].daemon;
-        if daemon.call != Some(call) {
+        if daemon.calls[server] != Some(call) {
             return;
         }
-        if leader == Some(daemon.server) {
-            (daemon.call, daemon.heard_leader) = (None, Some(now));
+        if is_leader {
+            (daemon.calls, daemon.leader, daemon.heard_leader) = (Default::default(), Some(server), Some(now));
         } else {
-            daemon.turn_to(leader.unwrap_or((daemon.server + 1) % self.n_servers));
+            daemon.calls[server] = None;
+            daemon.is_report_due |= daemon.leader.take().is_some();
         }
 
         if let Some(entry) = committed {
             self.learn_record(node, &entry.record);
         }
-        if leader.is_some() {
-            self.send_report(node);
-        }
+        self.send_report(node);
     }
 
     pub fn learn_record(&mut self, node: usize, record: &FailoverRecord) {
@@ -194,20 +205,22 @@ impl FailoverWorld {
         }
     }
 
-    /// Sends a report if one is due, and none is in flight.
+    /// Sends a report that is due to the leader, or else to all servers. Each has at most one in flight.
     fn send_report(&mut self, node: usize) {
-        let ModelDaemon { server, is_connected, call, is_report_due, .. } = self.machines[node].daemon;
-        if !is_report_due || (call.is_some() && !self.has(FailoverBug::ReportsWithoutAnswers)) {
+        let ModelDaemon { leader, calls, is_report_due, .. } = self.machines[node].daemon;
+        if !is_report_due {
             return;
         }
 
-        let is_connected = is_connected || self.are_linked(node, server);
-        let daemon = &mut self.machines[node].daemon;
-        (daemon.is_connected, daemon.call, daemon.is_report_due) = (is_connected, Some(self.now), false);
-        if is_connected {
-            self.send(node, server, ModelMessage::Report { call: self.now, report: self.report(node) });
-        } else {
-            daemon.call = call.or(daemon.call);
+        let is_connected = leader.is_some();
+        let ignores_call = is_connected && self.has(FailoverBug::ReportsWithoutAnswers);
+        let receivers = leader.map_or(0..self.n_servers, |leader| leader..leader + 1);
+        for server in receivers.filter(|server| calls[*server].is_none() || ignores_call) {
+            let daemon = &mut self.machines[node].daemon;
+            (daemon.calls[server], daemon.is_report_due) = (Some(self.now), false);
+            if is_connected || self.are_linked(node, server) {
+                self.send(node, server, ModelMessage::Report { call: self.now, report: self.report(node) });
+            }
         }
     }
 
@@ -231,11 +244,5 @@ impl FailoverWorld {
         let machine = &self.machines[node];
         let needs_agent = self.has(FailoverBug::LeaseInAgent) && self.now < machine.agent_down_until;
         self.is_running(node) && self.now >= machine.daemon_down_until && !needs_agent
-    }
-}
-
-impl ModelDaemon {
-    fn turn_to(&mut self, server: usize) {
-        (self.server, self.is_connected, self.call, self.is_report_due) = (server, false, None, true);
     }
 }

@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use super::{
-    clients::BrokenPromise,
+    clients::{BrokenPromise, HOLD_MAX},
     servers::ELECTION_TIMEOUT,
     world::{FailoverWorld, MACHINES_MAX, MS, ModelEvent, NEVER, SECOND, WRITE_PAUSE},
 };
 use crate::{FailoverObstacle, FailoverPhase};
+
+/// How long a gateway may hold a response if its node cannot report that. The leader then disarms after 8 s of silence.
+const SILENT_NODE_HOLD_MAX: u64 = 11 * SECOND;
 
 /// Each fault has its machine, and most have a duration.
 #[derive(Clone, Copy, Debug)]
@@ -207,8 +210,8 @@ impl FailoverWorld {
             self.schedule(5 * SECOND..20 * SECOND, ModelEvent::Fault(ModelFault::StopDaemon(self.standby(), SECOND)));
         }
 
-        // The standby's node measures the delay. A few lost reports can use up nearly all of the 15 s.
-        let limit = self.delay() * 1000 / self.machines[self.standby()].clock_rate + 15 * SECOND;
+        // The standby's node measures the delay. Of the 15 s that are promised, five are left for a slower database.
+        let limit = self.delay() * 1000 / self.machines[self.standby()].clock_rate + 10 * SECOND;
         if !self.run_until(limit, |world| world.oracle.served.iter().any(|(copy, _)| *copy > 0)) {
             self.fail(BrokenPromise::SiteBackLate);
         }
@@ -245,14 +248,16 @@ impl FailoverWorld {
             self.begin_routine_event(duration);
             self.run_for(duration);
             self.recover();
+            self.oracle.hold_max = HOLD_MAX;
         }
     }
 
     fn begin_routine_event(&mut self, duration: u64) {
         let (machine, holder, standby) = (self.likely_machine(), self.holder(), self.standby());
         let standby_leads = self.leaders().any(|leader| leader == standby);
-        match self.random(0..16) {
-            0 => self.lose_all_servers(duration),
+        let n_other_servers = (0..self.n_servers).filter(|server| ![holder, standby].contains(server)).count();
+        match self.random(0..18) {
+            0 => self.lose_servers(None, duration),
             1 => self.inject(ModelFault::PowerOff(standby, duration)),
             2 => self.inject(ModelFault::StopAgent(machine, duration)),
             // If the standby's node leads, this cuts the holder off from both.
@@ -265,15 +270,28 @@ impl FailoverWorld {
                 let latency = self.random(500 * MS..4 * SECOND);
                 let (from, to) = self.pick(&[(machine, standby), (standby, machine)]);
                 self.inject(ModelFault::SlowLink(from, to, latency));
+                if standby_leads {
+                    self.oracle.hold_max = SILENT_NODE_HOLD_MAX;
+                }
             }
-            9 if machine != holder => self.inject(ModelFault::CutLink(machine, standby, duration)),
-            10 if machine != holder => self.inject(ModelFault::StopDaemon(machine, duration)),
-            11 => {
+            9 if machine != holder => {
+                self.inject(ModelFault::CutLink(machine, standby, duration));
+                if standby_leads {
+                    self.oracle.hold_max = SILENT_NODE_HOLD_MAX;
+                }
+            }
+            10 if machine != holder => {
+                self.inject(ModelFault::StopDaemon(machine, duration));
+                self.oracle.hold_max = SILENT_NODE_HOLD_MAX;
+            }
+            // A server with a stalled disk commits nothing, which the model's Raft ignores.
+            11 if n_other_servers > self.n_servers / 2 => {
                 self.inject(ModelFault::StallDisk(holder, NEVER));
                 self.inject(ModelFault::PowerOff(standby, duration));
             }
-            12 => {
-                self.lose_all_servers(NEVER);
+            // A leader that survives without a quorum still answers for 3 s, which delays the unlimited grants.
+            kind @ (12 | 14) => {
+                self.lose_servers(self.leaders().next().filter(|_| kind == 14), NEVER);
                 self.run_for(12 * SECOND);
                 self.inject(ModelFault::PowerOff(standby, duration));
             }
@@ -286,6 +304,11 @@ impl FailoverWorld {
                     self.inject(fault(leader, duration));
                 }
             }
+            // If failover has just been armed, only the agent hears of it.
+            15 => {
+                self.inject(ModelFault::StopDaemon(machine, 100 * MS));
+                self.lose_servers(None, duration);
+            }
             _ => {
                 let changes = [ModelFault::Move, ModelFault::ChangeStandby, ModelFault::AddVolume, ModelFault::Join];
                 let fault = self.pick(&changes);
@@ -294,9 +317,10 @@ impl FailoverWorld {
         }
     }
 
-    /// Turns the servers' machines off. If the holder is among them, it and the standby's node lose only the process.
-    fn lose_all_servers(&mut self, duration: u64) {
-        for server in 0..self.n_servers {
+    /// Turns off the machines of all servers but the survivor. If the holder is a server, it and the standby's node
+    /// lose only the process.
+    fn lose_servers(&mut self, survivor: Option<usize>, duration: u64) {
+        for server in (0..self.n_servers).filter(|server| Some(*server) != survivor) {
             let is_spared = self.holder() < self.n_servers && [self.holder(), self.standby()].contains(&server);
             let fault = if is_spared { ModelFault::StopServer } else { ModelFault::PowerOff };
             self.inject(fault(server, duration));
@@ -349,7 +373,7 @@ impl FailoverWorld {
         if self.chance(150) {
             // The holder is lost around the first unlimited grant, and around the return of the servers.
             let (outage, calm) = (self.random(5 * SECOND..15 * SECOND), self.random(5 * SECOND..15 * SECOND));
-            self.lose_all_servers(outage);
+            self.lose_servers(None, outage);
             self.run_for(calm);
         }
 

@@ -34,6 +34,7 @@ impl FailoverWorld {
         if is_heartbeat_due {
             self.send_heartbeat(node);
         }
+        self.share_record(node);
 
         let machine = &self.machines[node];
         let entry = self.assigned(node);
@@ -98,6 +99,16 @@ impl FailoverWorld {
         let is_newer = machine.standby.is_none_or(|stored| stored.time < capture.time);
         if is_current && is_newer && self.now >= machine.agent_down_until {
             machine.standby = Some(capture);
+        }
+    }
+
+    /// Gives the daemon a record that it has missed. Until it has that record, the gateway holds every response.
+    fn share_record(&mut self, node: usize) {
+        let machine = &self.machines[node];
+        let record = &self.assigned(node).record;
+        let is_newer = machine.lease.as_ref().is_none_or(|lease| lease.record().version < record.version);
+        if is_newer && machine.has_met_server && !self.has(FailoverBug::AgentSendsNoRecord) {
+            self.learn_record(node, &record.clone());
         }
     }
 

@@ -38,8 +38,7 @@ pub struct ModelServer {
     has_voted: bool,
     last: Option<Rc<ModelEntry>>,
     heard_leader: Duration,
-    /// The leader that a follower has last heard, and the newest entry that it knows to be committed.
-    followed: Option<usize>,
+    /// The newest entry that a follower knows to be committed.
     committed: Option<Rc<ModelEntry>>,
     election_due: Duration,
     n_votes: usize,
@@ -153,7 +152,7 @@ impl FailoverWorld {
                 server.observe(entry.term);
                 let mut index = 0;
                 if entry.term == server.term {
-                    (server.heard_leader, server.followed, index) = (now, Some(from), entry.index);
+                    (server.heard_leader, index) = (now, entry.index);
                     server.committed = committed.or(server.committed.take());
                     if (entry.term, entry.index) > (server.last().term, server.last().index) {
                         server.last = Some(entry);
@@ -241,7 +240,7 @@ impl FailoverWorld {
         leader.committed = Some(last.clone());
         for node in 0..self.machines.len() {
             // This stands for the long poll of a daemon that has found the leader.
-            if self.machines[node].daemon.server == index {
+            if self.machines[node].daemon.leader == Some(index) {
                 self.send(index, node, ModelMessage::Record(last.clone()));
             }
             self.send(index, node, ModelMessage::Assignments(last.clone()));
@@ -261,9 +260,8 @@ impl FailoverWorld {
         let now = self.uptime(to);
         let server = &mut self.machines[to].server;
         let Some(leader) = &mut server.leader else {
-            let leader = server.followed.filter(|_| now < server.heard_leader + self.election_timeout);
             let committed = server.committed.clone().filter(|_| self.bug != Some(FailoverBug::FollowersSendNoRecord));
-            return self.send(to, from, ModelMessage::Answer { call, committed, leader });
+            return self.send(to, from, ModelMessage::Answer { call, committed, is_leader: false });
         };
 
         if let Some(mut report) = report {
@@ -274,7 +272,7 @@ impl FailoverWorld {
             leader.arbiter.hear(report, now);
         }
         let committed = leader.committed.clone();
-        self.send(to, from, ModelMessage::Answer { call, committed, leader: Some(to) });
+        self.send(to, from, ModelMessage::Answer { call, committed, is_leader: true });
     }
 
     /// Proposes the next change, unless one is pending. That is the precondition on the record's version.

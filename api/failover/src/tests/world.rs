@@ -135,7 +135,7 @@ pub enum ModelMessage {
     Appended { term: u64, index: u64 },
     Heartbeat { index: u64, version: u64 },
     Report { call: u64, report: Option<FailoverReport> },
-    Answer { call: u64, committed: Option<Rc<ModelEntry>>, leader: Option<usize> },
+    Answer { call: u64, committed: Option<Rc<ModelEntry>>, is_leader: bool },
     Assignments(Rc<ModelEntry>),
     Round(StandbyCapture),
     Record(Rc<ModelEntry>),
@@ -172,7 +172,7 @@ impl FailoverWorld {
             n_volumes: pick(&[1, 2]) as usize,
             committed: first,
             status: None,
-            oracle: FailoverOracle::default(),
+            oracle: FailoverOracle::new(),
             broken: BTreeSet::new(),
             is_traced: false,
             cuts: Default::default(),
@@ -397,7 +397,9 @@ impl FailoverWorld {
             ModelMessage::Round(capture) => self.store_standby(to, capture),
             ModelMessage::Record(entry) => self.learn_record(to, &entry.record),
             ModelMessage::Request(request) => self.answer_request(from, to, request),
-            ModelMessage::Answer { call, committed, leader } => self.accept_answer(to, call, committed, leader),
+            ModelMessage::Answer { call, committed, is_leader } => {
+                self.accept_answer(from, to, call, committed, is_leader)
+            }
             ModelMessage::Grant { grant, is_holder_recent } => self.accept_grant(to, grant, is_holder_recent),
             ModelMessage::Visit(write) => self.receive_visit(to, write),
             ModelMessage::ProxyRequest(write) => self.send_write(to, write),
