@@ -27,6 +27,8 @@
 //! its grants are unlimited. So the pods run while they reach either the standby's node or a leader with a quorum, and
 //! also if they lose the servers first and that node later.
 //!
+//! A node that has lost the leader reports to all servers at once. Its agent also passes on the records that it hears.
+//!
 //! The leader writes `Fencing` when the standby's node has granted the holder nothing for the policy's delay. It
 //! promotes when that node reports the same under `Fencing`, and all connected nodes have applied the second fence.
 //!
@@ -54,8 +56,9 @@
 //! - An armed holder freezes if it reaches neither the standby's node nor a leader, and any other node holds its
 //!   responses until it hears from a server. So the loss of the standby's node and of the quorum at nearly the same
 //!   time stops the database. The holder cannot tell that from a partition. In the model, it continues if that node is
-//!   lost 12 s after the quorum, also if the leader survives and answers for 3 s more. A server whose disk has stalled
-//!   does not count towards the quorum.
+//!   lost 12 s after the quorum, also if the leader survives and answers for 3 s more. That requires both nodes to have
+//!   the same `Armed` record, so it does not hold if the quorum is lost during `Arming`.
+//! - Failover stays armed if a server's disk stalls, so the loss of the standby's node can then stop the database.
 //! - A cut between the holder and a standby's node that is also the leader is such a partition, and ends in a
 //!   promotion.
 //! - A holder that dies while failover is disarmed needs a person, also if it lost the standby's node or the leader

@@ -37,8 +37,8 @@ pub struct LeaseGrant {
 /// What each node tells the leader every second, and at once when `version` or `contact` changes. Under `Fencing`,
 /// the standby's node reports five times a second, because the promotion waits for its report.
 ///
-/// A node sends no report while its previous one is unanswered. Otherwise a holder that can send but not receive would
-/// get failover disarmed, and freeze without a replacement.
+/// A node sends a server no report while its previous one is unanswered. Otherwise a holder that can send but not
+/// receive would get failover disarmed, and freeze without a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverReport {
     pub node: FailoverNode,
