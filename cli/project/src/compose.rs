@@ -286,10 +286,14 @@ impl ProjectInput {
         own.flat_map(|it| copepod_compose::secret_names(&pod_template(it)["spec"])).map(str::to_owned).collect()
     }
 
-    /// Adds a hint for a variable that a preview is missing. Its user has selected the parent, where storing it has no
-    /// effect on the preview.
+    /// Adds a hint for a variable that a first promotion or a preview is missing. The user of a preview has selected the
+    /// parent, where storing it has no effect on the preview.
     fn explained(&self, mistake: &ComposeMessage) -> ProjectError {
-        let error = ProjectError::new(mistake.to_string());
+        let StoredProject { unstored, variables, .. } = &self.stored;
+        let is_set = |name: &str| variables.values.contains_key(name) || self.machine().variable(name).is_some();
+        let required = mistake.missing_variable().and_then(|it| unstored.explain_required(it, &self.stored, &is_set));
+
+        let error = required.unwrap_or_else(|| ProjectError::new(mistake.to_string()));
         let Some(name) = mistake.missing_variable().filter(|_| self.stored.is_preview()) else { return error };
 
         let command = self.stored.command(&format!("set {name}=VALUE"));

@@ -121,7 +121,7 @@ impl<'a> ProjectHost<'a> {
         warnings
     }
 
-    /// Refuses the services of a preview if they are missing a variable that the parent has not stored.
+    /// Refuses a preview or a first promotion that is missing a variable of its parent or source.
     pub fn check_unstored(&self, services: &VariablesByService) -> Result<(), ProjectError> {
         let StoredProject { unstored, namespace, name, .. } = self.project;
         match self.purpose {
@@ -179,15 +179,17 @@ impl<'a> ProjectHost<'a> {
     /// place.
     fn may_add_names(&self, path: &Path) -> bool {
         let is_replaced = path.ends_with(DOT_ENV) || self.variables.files.values.contains_key(&self.stored_name(path));
+        !is_replaced || self.variables.is_empty() || self.is_chosen(path)
+    }
+
+    /// Returns whether Git tracks a file, or this command passes it with `--env-file`.
+    fn is_chosen(&self, path: &Path) -> bool {
         let recording = self.recording.borrow();
 
         // Whoever passed the flag before meant their own file.
         let flags = if recording.has_recalled_env_files { &[] } else { &recording.env_file_flags[..] };
 
-        !is_replaced
-            || self.variables.is_empty()
-            || self.machine.is_shared_file(path)
-            || flags.iter().any(|it| self.machine.is_same_file(Path::new(it), path))
+        self.machine.is_shared_file(path) || flags.iter().any(|it| self.machine.is_same_file(Path::new(it), path))
     }
 
     /// Returns the text of a local env file without the names that it may not add.
@@ -306,14 +308,19 @@ impl ComposeHost for ProjectHost<'_> {
 
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
-        let text = match (self.machine.env_file(path, usage)?, self.purpose) {
+
+        // The file probably has the values of the namespace that a first promotion comes from.
+        let is_foreign = self.project.unstored.is_of_source(&self.stored_name(path)) && !self.is_chosen(path);
+        let local = if is_foreign { None } else { self.machine.env_file(path, usage)? };
+
+        let text = match (local, self.purpose) {
             (Some(text), HostPurpose::Apply(running)) => self.admit(path, usage, text, running)?,
             (Some(text), _) => text,
             (None, _) if self.is_recalled(path) => String::new(),
             (None, _) if usage == EnvFileUse::Interpolation => return Ok(None),
             (None, HostPurpose::Names) => String::new(),
             (None, _) if self.released_text(&key).is_some() || !self.stored_variables(path).is_empty() => String::new(),
-            // `check_unstored` reports the variables that a preview is missing without this file.
+            // `check_unstored` reports the variables that are missing without this file.
             (None, _) if self.project.unstored.of_file(&self.stored_name(path)).is_some() => String::new(),
             (None, _) => return Ok(None),
         };

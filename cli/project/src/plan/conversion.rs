@@ -98,6 +98,12 @@ impl ComposeConverter {
         stored?;
 
         for project in converter.projects.iter_mut().filter(|project| project.has_name()) {
+            if let Some(promotion) = &intent.promotion
+                && project.stored.live().is_none()
+                && !project.stored.is_preview()
+            {
+                project.stored.unstored.clone_from(&promotion.source_variables);
+            }
             project.recall_inputs(intent.is_for_names_only, facts)?;
             converter.notices.extend(project.inputs.notices.iter().cloned());
             if !intent.is_for_names_only {

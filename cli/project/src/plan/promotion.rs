@@ -26,7 +26,11 @@ use super::{DeployIntent, DeployStart, clues, conversion::ComposeConverter, sele
 use crate::{
     Decided, ProjectError,
     checkout::ProjectCheckout,
-    compose::{ProjectInput, released_images, stored::StoredProject, variables::stored::StoredVariables},
+    compose::{
+        ProjectInput, released_images,
+        stored::StoredProject,
+        variables::{stored::StoredVariables, unstored::UnstoredVariables},
+    },
     facts::{ObjectAddress, ProjectFacts},
     identity::ProjectClues,
     images::pushes::pins,
@@ -55,6 +59,8 @@ pub struct ImagePromotion {
     pub(super) foreign_inputs: BTreeSet<String>,
     /// The Compose name in the source, if a new project takes that instead of the name of its folder.
     pub(super) project_name: Option<String>,
+    /// What a first promotion needs its own values for.
+    pub(super) source_variables: UnstoredVariables,
     start: Option<DeployStart>,
 }
 
@@ -78,7 +84,12 @@ pub fn decide(
     check_command(intent, checkout, source, facts)?;
 
     let project_name = name_from_source(intent, checkout, source, facts)?;
-    let mut promotion = ImagePromotion { project_name, ..ImagePromotion::default() };
+    let source = SourceProject::read(source, intent, checkout, facts)?;
+    let released = source.record_of(&source.live)?.unwrap_or_default();
+    let has_env_files = !checkout.compose[0].recording.env_file_flags.is_empty();
+    let source_variables = UnstoredVariables::of_source(&released, has_env_files);
+
+    let mut promotion = ImagePromotion { project_name, source_variables, ..ImagePromotion::default() };
     let intent = &DeployIntent { promotion: Some(promotion.clone()), ..intent.clone() };
 
     let converter = ComposeConverter::read(intent, checkout, facts)?;
@@ -89,15 +100,15 @@ pub fn decide(
         return Err(ProjectError::new(problem).hint("ask for the roles edit and image-pusher there").into());
     }
 
+    let head = start.as_ref().map_or("", |start| start.commit.as_str());
+    source.check_succeeded(head)?;
+
     // The files are read like those of a release, so that both sides are compared in the same form.
     let accepted = target.recording.take().map(|released| released.foreign_build_inputs).unwrap_or_default();
     target.recording = converter.convert()?.recordings.pop();
     target.released_variables = target.variables.clone();
 
-    let head = start.as_ref().map_or("", |start| start.commit.as_str());
-    let source = SourceProject::read(source, intent, checkout, facts)?;
-    source.check_succeeded(head)?;
-    let chosen = source.choose(&released_images(&target), &target)?;
+    let chosen = source.choose(&released_images(&target), &released_images(&released), &target)?;
 
     promotion.number = source.live.spec.number;
     promotion.start.clone_from(&start);
@@ -314,8 +325,12 @@ impl<'a> SourceProject<'a> {
 
     /// Finds the source's image for each service. Names may differ between namespaces, so a build is matched by its
     /// service.
-    fn choose(&self, services: &ImagesByService, target: &StoredProject) -> Decided<Vec<ChosenImage>> {
-        let theirs = self.record_of(&self.live)?.map(|stored| released_images(&stored)).unwrap_or_default();
+    fn choose(
+        &self,
+        services: &ImagesByService,
+        theirs: &ImagesByService,
+        target: &StoredProject,
+    ) -> Decided<Vec<ChosenImage>> {
         let running = target.live().into_iter().flat_map(|live| live.spec.images());
         let pulled = running.filter(|image| pushed_images::unpinned(image).is_none());
         let pulled: BTreeSet<String> = pulled.filter_map(|it| complete_name(pulled_images::without_pin(it))).collect();

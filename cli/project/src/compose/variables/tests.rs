@@ -10,6 +10,7 @@ use super::{
     edit::VariableEdit,
     kept::{ReleaseSource, VariableMerge},
     stored::{StoredVariables, decode, find_secret},
+    unstored::UnstoredVariables,
 };
 use crate::compose::{
     ConversionSettings, ProjectInput, recording::ProjectRecording, released_services, stored::StoredProject,
@@ -51,6 +52,14 @@ impl TeamProject {
         preview.stored.variables = self.stored.variables.clone();
         preview.stored.unstored = serde_json::from_value(unstored).unwrap();
         preview
+    }
+
+    /// Returns an empty namespace that this project is promoted to.
+    fn promoted(&self) -> TeamProject {
+        let mut target = TeamProject::new();
+        target.stored.namespace = "prod".into();
+        target.stored.unstored = UnstoredVariables::of_source(&self.stored, false);
+        target
     }
 
     /// Applies from a machine with these env files. The names `shell` and `--env-file` stand for what they say, and
@@ -799,6 +808,64 @@ fn a_release_that_does_not_record_tracked_files_keeps_the_lines_that_a_commit_re
     let second = [("app.env", "KEY=current"), ("git", "app.env")];
     let project = with_kept_variables((web, &[("app.env", "DB_URL=db\nKEY=revoked")]), (web, &second));
     assert_eq!(project.secret_of("web"), "DB_URL=db KEY=current");
+}
+
+#[test]
+fn a_first_promotion_needs_its_own_values_for_the_env_file_of_the_source() {
+    let laptop = [(".env", "HOST=staging\nKEY=staging\nDEBUG=1")];
+    for is_stored in [false, true] {
+        let mut staging = TeamProject::new();
+        staging.apply(DOT_ENV_WEB, &laptop).unwrap();
+        if is_stored {
+            staging.store(".env", laptop[0].1).unwrap();
+        }
+
+        for machine in [&laptop[..], &[]] {
+            let mut prod = staging.promoted();
+            assert_has(prod.apply(DOT_ENV_WEB, machine).unwrap_err(), "without DEBUG, HOST, KEY,");
+
+            prod.env("HOST=prod").unwrap();
+            let hint = "`copepod -n prod env set DEBUG=VALUE KEY=VALUE --for .env --project-name shop`";
+            assert_has(prod.apply(DOT_ENV_WEB, machine).unwrap_err(), hint);
+
+            prod.env_for(&[".env"], "DEBUG=").unwrap();
+            prod.env_for(&[".env"], "KEY=prod").unwrap();
+            assert_eq!(prod.apply(DOT_ENV_WEB, machine).unwrap(), "");
+            assert_eq!(prod.secret_of("web"), "DEBUG= HOST=prod KEY=prod");
+        }
+
+        for choice in [("git", ".env"), ("--env-file", "/shop/.env")] {
+            let mut prod = staging.promoted();
+            prod.apply(DOT_ENV_WEB, &[laptop[0], choice]).unwrap();
+            assert_eq!(prod.secret_of("web"), "DEBUG=1 HOST=staging KEY=staging");
+        }
+
+        let mut prod = staging.promoted();
+        prod.apply("web: {image: web, env_file: prod.env}", &[laptop[0], ("prod.env", "KEY=prod")]).unwrap();
+        assert_eq!(prod.secret_of("web"), "KEY=prod");
+    }
+}
+
+#[test]
+fn a_first_promotion_needs_its_own_values_for_the_references_of_the_source() {
+    let laptop = [(".env", "KEY=staging")];
+    for reference in ["${KEY}", "${KEY:-dev}", "${KEY:?}"] {
+        let services = format!("web: {{image: web, environment: ['A={reference}', 'B=${{UNSET:-b}}']}}");
+        let [mut from_laptop, mut from_clone] = [TeamProject::new(), TeamProject::new()];
+        from_laptop.apply(&services, &laptop).unwrap();
+        from_clone.env("KEY=staging").unwrap();
+        from_clone.apply(&services, &[]).unwrap();
+
+        for staging in [from_laptop, from_clone] {
+            let mut prod = staging.promoted();
+            let error = prod.apply(&services, &laptop).expect_err(reference);
+            assert_has(error, "`copepod -n prod env set KEY=VALUE --project-name shop`");
+
+            prod.env("KEY=prod").unwrap();
+            assert_eq!(prod.apply(&services, &laptop).unwrap(), "");
+            assert_eq!(staging.promoted().apply(&services, &[laptop[0], ("shell", "KEY=prod")]).unwrap(), "");
+        }
+    }
 }
 
 #[test]

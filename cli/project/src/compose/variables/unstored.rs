@@ -2,21 +2,34 @@
 //!
 //! A preview gets only the stored variables. The others came from the shell and the env files of whoever deployed the
 //! parent, and the server passes on only their names. A new preview has no release that `judgement` could compare with.
+//!
+//! A first promotion has no such release either, so it is compared with its source. It gets none of the source's values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
 };
 
-use copepod_api::releases::VARIABLES_PREFIX;
+use copepod_api::{previews::HOST_VARIABLE, releases::VARIABLES_PREFIX};
 use copepod_compose::{ServiceVariables, SettingPlace, VariablesByService, env_file_key};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::stored::{FILES_KEY, decode};
-use crate::{ProjectError, error::reading};
+use super::{
+    judgement::references,
+    stored::{DOT_ENV, FILES_KEY, decode},
+};
+use crate::{
+    ProjectError,
+    compose::{released_services, stored::StoredProject},
+    error::reading,
+};
 
-/// The names that the server has written when it created the preview. This is empty outside a preview.
+/// The names by their env file, which references do not have.
+type MissingNames<'a> = BTreeMap<Option<&'a str>, BTreeSet<&'a str>>;
+
+/// The names that the server has written when it created the preview, or those of a first promotion's source.
+/// This is empty otherwise.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct UnstoredVariables {
@@ -26,6 +39,9 @@ pub struct UnstoredVariables {
     files: BTreeMap<String, BTreeSet<String>>,
     /// The names whose `${NAME}` the shell or an untracked file has filled.
     references: BTreeSet<String>,
+    /// The namespace that a first promotion comes from.
+    #[serde(skip)]
+    source: Option<String>,
 }
 
 impl UnstoredVariables {
@@ -38,8 +54,53 @@ impl UnstoredVariables {
         serde_json::from_str(&text).map_err(reading("the names of the variables of the preview's parent"))
     }
 
+    /// Returns what the source of a promotion has from untracked env files, or has stored in their place.
+    /// `replaces_dot_env` says whether the promotion has `--env-file`.
+    pub(crate) fn of_source(source: &StoredProject, replaces_dot_env: bool) -> UnstoredVariables {
+        let Some(recording) = &source.recording else { return UnstoredVariables::default() };
+        let services = released_services(source, true);
+
+        let used = services.values().flat_map(|service| references(service).into_keys());
+        let used = used.filter(|name| *name != HOST_VARIABLE && !recording.environment.contains_key(*name));
+        let mut references = BTreeSet::from_iter(used.map(str::to_owned));
+
+        // A release from a clone has not read `.env`, because the stored variables replace it.
+        let flags = &recording.env_file_flags;
+        let has_dot_env = flags.is_empty() || flags.iter().any(|flag| recording.file_key(flag) == DOT_ENV);
+        let implicit = (has_dot_env && !references.is_empty()).then_some(DOT_ENV);
+        let paths = recording.env_files.keys().map(String::as_str).chain(implicit);
+
+        let mut files = BTreeMap::new();
+        for path in paths.filter(|path| !recording.tracked.contains(*path)) {
+            let file = recording.file_key(path);
+            let is_listed = services.values().any(|service| service.env_files.contains(&file));
+            let mut names = if is_listed { BTreeSet::new() } else { references.clone() };
+            for (place, setting) in services.values().flat_map(|service| &service.settings) {
+                if let SettingPlace::Environment(name) = place
+                    && setting.env_file.as_ref() == Some(&file)
+                {
+                    names.insert(name.clone());
+                }
+            }
+            files.insert(path.to_owned(), names);
+        }
+
+        if replaces_dot_env || !has_dot_env || files.is_empty() {
+            references.clear();
+        }
+        let directory = recording.directory.clone();
+        UnstoredVariables { directory, files, references, source: Some(source.namespace.clone()) }
+    }
+
+    /// Returns whether a preview needs a name from the machine that deploys it.
     pub fn has(&self, name: &str) -> bool {
-        self.references.contains(name) || self.files.values().any(|names| names.contains(name))
+        self.source.is_none()
+            && (self.references.contains(name) || self.files.values().any(|names| names.contains(name)))
+    }
+
+    /// Returns whether the source of a first promotion uses this untracked env file.
+    pub fn is_of_source(&self, file: &str) -> bool {
+        self.source.is_some() && self.of_file(file).is_some()
     }
 
     /// Returns the names in an untracked env file of the parent, which is given by its `env_file_key`.
@@ -51,8 +112,7 @@ impl UnstoredVariables {
 
     /// Refuses services that are missing one of the variables.
     pub fn check(&self, services: &VariablesByService, namespace: &str, project: &str) -> Result<(), ProjectError> {
-        // The names by their env file, which references do not have.
-        let mut missing: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
+        let mut missing = MissingNames::new();
         let built_images = Vec::from_iter(services.values().filter(|service| service.is_built).map(image_of));
         for service in services.values() {
             let is_built = built_images.contains(&image_of(service));
@@ -73,7 +133,23 @@ impl UnstoredVariables {
         if missing.is_empty() {
             return Ok(());
         }
+        Err(self.refusal(missing, namespace, project))
+    }
 
+    /// Refuses a first promotion whose files cannot be read without `${NAME:?}`. Its services are unknown, so this lists
+    /// all references of the source that `is_set` denies.
+    pub(crate) fn explain_required(
+        &self,
+        name: &str,
+        target: &StoredProject,
+        is_set: &dyn Fn(&str) -> bool,
+    ) -> Option<ProjectError> {
+        let unset = BTreeSet::from_iter(self.references.iter().map(String::as_str).filter(|name| !is_set(name)));
+        let is_cause = self.source.is_some() && unset.contains(name);
+        is_cause.then(|| self.refusal([(None, unset)].into(), &target.namespace, &target.name))
+    }
+
+    fn refusal(&self, missing: MissingNames<'_>, namespace: &str, project: &str) -> ProjectError {
         let mut commands = Vec::new();
         for (file, names) in &missing {
             let values = String::from_iter(names.iter().map(|name| format!(" {name}=VALUE")));
@@ -82,12 +158,20 @@ impl UnstoredVariables {
         }
 
         let names = Vec::from_iter(BTreeSet::from_iter(missing.into_values().flatten())).join(", ");
+        let commands = commands.join(" and ");
+        if let Some(source) = &self.source {
+            let message = format!("{project} would run in {namespace} without {names}, which it has in {source}");
+            return ProjectError::new(message).hint(format!(
+                "nothing was applied; run {commands} (a value may be empty), and promote again. A first promotion \
+                 reads an untracked env file that {source} uses too only with --env-file"
+            ));
+        }
+
         let message = format!("the preview would run without {names}, which its parent uses but has not stored");
-        Err(ProjectError::new(message).hint(format!(
-            "nothing was applied; run {}, and apply again. The parent's administrator can store the variables in the \
-             parent, for previews that are created afterwards",
-            commands.join(" and ")
-        )))
+        ProjectError::new(message).hint(format!(
+            "nothing was applied; run {commands}, and apply again. The parent's administrator can store the variables in the \
+             parent, for previews that are created afterwards"
+        ))
     }
 }
 

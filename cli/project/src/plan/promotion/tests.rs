@@ -415,3 +415,15 @@ fn a_viewer_of_the_source_is_not_told_that_a_clone_has_no_release() {
     let cluster = Cluster { is_viewer: true, ..deployed_from_folder() };
     assert_eq!(cluster.outcome("a", unnamed("/ci/checkout")), "you may not read the releases of namespace staging");
 }
+
+#[test]
+fn only_a_first_promotion_ignores_the_env_file_of_the_source() {
+    let mut laptop = files("/laptop", "web: {build: ., image: web, env_file: .env}", None);
+    laptop.env_files.insert(".env".into(), "KEY=staging".into());
+    let mut cluster = Cluster::default();
+    cluster.build("staging", "a", &[pin("web", '1')], laptop.clone());
+    assert_eq!(cluster.outcome("a", laptop.clone()), "app would run in shop without KEY, which it has in staging");
+
+    cluster.build("shop", "a", &[pin("web", '1')], laptop.clone());
+    assert_eq!(cluster.outcome("a", laptop), "");
+}
