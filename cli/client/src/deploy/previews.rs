@@ -100,7 +100,10 @@ impl PreviewTarget {
         let manifests = outcome?;
         self.renew(client, until).await?;
 
-        println!("{}", self.access_line(manifests.iter().map(|manifest| &*manifest.kind.name)));
+        let kinds = Vec::from_iter(manifests.iter().map(|manifest| &*manifest.kind.name));
+        if let Some(line) = self.access_line(&kinds) {
+            println!("{line}");
+        }
         match self.metadata(client).await?.as_ref().and_then(|metadata| PreviewMark::of(metadata)?.expires_at) {
             Some(at) => println!("the preview expires at {}", rfc3339_at(at, &moments::local_zone())),
             None => println!("the preview has expired"),
@@ -108,17 +111,18 @@ impl PreviewTarget {
         Ok(())
     }
 
-    /// Says how to reach a preview that has objects of these kinds.
-    fn access_line<'a>(&self, mut kinds: impl Iterator<Item = &'a str>) -> String {
+    /// Says how to reach a preview that has objects of these kinds. Jobs alone cannot be reached.
+    fn access_line(&self, kinds: &[&str]) -> Option<String> {
         let PreviewTarget { parent, namespace, .. } = self;
-        if !kinds.any(|kind| ["Ingress", "HTTPRoute", "GRPCRoute"].contains(&kind)) {
-            return format!(
-                "these files have no host; connect with `copepod port-forward SERVICE :PORT -n {namespace}`"
-            );
+        let has_any = |wanted: &[&str]| kinds.iter().any(|kind| wanted.contains(kind));
+        if !has_any(&["Ingress", "HTTPRoute", "GRPCRoute"]) {
+            return has_any(&["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Pod"]).then(|| {
+                format!("these files have no host; connect with `copepod port-forward SERVICE :PORT -n {namespace}`")
+            });
         }
-        format!(
+        Some(format!(
             "visitors log in as {VISITOR}, with the {PASSWORD_KEY} in secret/{SETTINGS_NAME} of the namespace {parent}"
-        )
+        ))
     }
 
     /// Sets the lifetime. A preview that was deleted during the apply is not created again.
@@ -191,9 +195,10 @@ mod tests {
 
     #[test]
     fn only_a_preview_with_a_route_has_visitors() {
-        let line = |kinds: [&str; 2]| PreviewTarget::new("staging", "pr-1").access_line(kinds.into_iter());
-        assert!(line(["Service", "Ingress"]).starts_with("visitors log in"));
-        assert!(line(["Service", "Deployment"]).ends_with("port-forward SERVICE :PORT -n staging-pr-1`"));
+        let line = |kinds: [&str; 2]| PreviewTarget::new("staging", "pr-1").access_line(&kinds);
+        assert!(line(["Service", "Ingress"]).unwrap().starts_with("visitors log in"));
+        assert!(line(["Service", "Deployment"]).unwrap().ends_with("port-forward SERVICE :PORT -n staging-pr-1`"));
+        assert_eq!(line(["CronJob", "Job"]), None);
     }
 
     #[test]
