@@ -254,7 +254,7 @@ impl ProjectInput {
         // The judgement comes first, because a lost value can also make the conversion fail, and explains why.
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
         let next = service_variables(&project, &host);
-        let warnings = [self.inputs.notices.clone(), host.warnings()].concat();
+        let warnings = [self.inputs.notices.clone(), host.warnings(true)].concat();
         let report = match next {
             Ok(next) if !is_lenient => {
                 host.check_unstored(&next).and_then(|()| self.report(&running, &next, machine, &host.into_recording()))
@@ -270,7 +270,7 @@ impl ProjectInput {
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
         let converted = copepod_compose::convert(&project, &host)
             .map_err(|errors| with_notes(errors.iter().map(|error| self.explained(error)).collect(), &warnings))?;
-        report.warnings.extend(host.warnings());
+        report.warnings.extend(host.warnings(false));
         Ok((converted, host.into_recording(), report))
     }
 
@@ -286,7 +286,7 @@ impl ProjectInput {
         own.flat_map(|it| copepod_compose::secret_names(&pod_template(it)["spec"])).map(str::to_owned).collect()
     }
 
-    /// Adds a hint for a variable that a first promotion or a preview is missing. The user of a preview has selected the
+    /// Adds a hint for a variable that a promotion or a preview is missing. The user of a preview has selected the
     /// parent, where storing it has no effect on the preview.
     fn explained(&self, mistake: &ComposeMessage) -> ProjectError {
         let StoredProject { unstored, variables, .. } = &self.stored;

@@ -28,6 +28,8 @@ use super::{
 };
 use crate::ProjectError;
 
+const PROFILES: &str = "COMPOSE_PROFILES";
+
 #[derive(Clone, Copy)]
 pub enum HostPurpose<'a> {
     /// Somebody applies their files to a project that runs with these variables.
@@ -51,6 +53,8 @@ pub struct ProjectHost<'a> {
     omitted: RefCell<BTreeSet<(String, String)>>,
     /// The local values that have no effect, by their file.
     ignored: RefCell<BTreeMap<(String, IgnoredBecause), BTreeSet<String>>>,
+    /// The env files here that a promotion does not read because its source uses them, with the names that they set.
+    unread: RefCell<BTreeMap<String, BTreeSet<String>>>,
     /// The values in the env files of the live release.
     earlier_values: OnceCell<VariableValues>,
 }
@@ -79,12 +83,14 @@ impl<'a> ProjectHost<'a> {
             data_directories: RefCell::default(),
             omitted: RefCell::default(),
             ignored: RefCell::default(),
+            unread: RefCell::default(),
             earlier_values: OnceCell::new(),
         }
     }
 
-    /// Returns warnings about the local and stored values that have no effect.
-    pub fn warnings(&self) -> Vec<String> {
+    /// Returns warnings about the local and stored values that have no effect. With `is_for_error`, they also
+    /// report an unread file whose names are not used.
+    pub fn warnings(&self, is_for_error: bool) -> Vec<String> {
         let recording = self.recording.borrow();
 
         let mut warnings = Vec::new();
@@ -110,6 +116,23 @@ impl<'a> ProjectHost<'a> {
             });
         }
 
+        for (file, names) in self.unread.borrow().iter() {
+            let is_whole = self.whole_files.borrow().contains(file);
+            let stored = self.variables.of_file(&recording.file_key(file));
+            let is_lost = |name: &&String| {
+                is_whole && !stored.contains_key(*name) || recording.used.contains(*name) && !self.is_supplied(name)
+            };
+            let names = Vec::from_iter(names.iter().filter(is_lost).map(String::as_str)).join(", ");
+
+            let source = self.project.unstored.source.as_deref().unwrap_or_default();
+            let reason = format!("{file} was not read because {source} uses it; --env-file selects it");
+            if !names.is_empty() {
+                warnings.push(format!("ignored {names}: {reason}"));
+            } else if is_for_error {
+                warnings.push(reason);
+            }
+        }
+
         for (file, values) in &self.variables.files.values {
             for name in values.keys().filter(|name| recording.unset.contains(*name)) {
                 warnings.push(format!(
@@ -121,13 +144,34 @@ impl<'a> ProjectHost<'a> {
         warnings
     }
 
-    /// Refuses a preview or a first promotion that is missing a variable of its parent or source.
+    /// Refuses a preview or a promotion that is missing a variable of its parent or source, or would lose its profiles.
     pub fn check_unstored(&self, services: &VariablesByService) -> Result<(), ProjectError> {
-        let StoredProject { unstored, namespace, name, .. } = self.project;
-        match self.purpose {
-            HostPurpose::Apply(_) => unstored.check(services, namespace, name),
-            _ => Ok(()),
+        if !matches!(self.purpose, HostPurpose::Apply(_)) {
+            return Ok(());
         }
+
+        // The other `COMPOSE_*` settings take effect before this host exists. A later release inherits its profiles.
+        let recording = self.recording.borrow();
+        if self.unread.borrow().get(DOT_ENV).is_some_and(|names| names.contains(PROFILES))
+            && self.project.recording.is_none()
+            && recording.env_file_flags.is_empty()
+            && recording.profiles.is_empty()
+            && !self.is_supplied(PROFILES)
+        {
+            return Err(ProjectError::new(format!("the promotion would lose {PROFILES} of {DOT_ENV}"))
+                .hint(format!("nothing was applied; pass --profile, or export {PROFILES}, which may be empty")));
+        }
+
+        let is_chosen = |file: &str| {
+            let path = Path::new(&recording.directory).join(file);
+            self.is_chosen(&path) && matches!(self.machine.env_file(&path, EnvFileUse::Service), Ok(Some(_)))
+        };
+        self.project.unstored.check(services, self.project, &is_chosen)
+    }
+
+    /// Returns whether the stored variables or the shell have a name.
+    fn is_supplied(&self, name: &str) -> bool {
+        self.variables.values.contains_key(name) || self.machine.variable(name).is_some()
     }
 
     /// A `.env` often has more than a project needs. That stays on its machine, and so does data.
@@ -309,8 +353,13 @@ impl ComposeHost for ProjectHost<'_> {
     fn env_file(&self, path: &Path, usage: EnvFileUse) -> Result<Option<String>, String> {
         let key = self.recording.borrow().key(path);
 
-        // The file probably has the values of the namespace that a first promotion comes from.
+        // The file probably has the values of the namespace that a promotion comes from.
         let is_foreign = self.project.unstored.is_of_source(&self.stored_name(path)) && !self.is_chosen(path);
+        if is_foreign && let Ok(Some(text)) = self.machine.env_file(path, usage) {
+            let (mut values, _) = read_env_file(&key, &text, &|name| self.machine.variable(name)).unwrap_or_default();
+            values.retain(|_, value| !value.is_empty());
+            self.unread.borrow_mut().insert(key.clone(), values.into_keys().collect());
+        }
         let local = if is_foreign { None } else { self.machine.env_file(path, usage)? };
 
         let text = match (local, self.purpose) {

@@ -5,7 +5,7 @@
 //! compares what each service has with what it would get. `stored` is what the cluster keeps, and `edit` changes that.
 //! `tracked` finds the values that came from Git, which a commit may remove, and `local_inputs` those that only this
 //! machine has. `kept` combines the code of an earlier release with the current variables. `audience` chooses the env
-//! file of a new variable, and `unstored` refuses a preview or a first promotion that is missing a variable of its
+//! file of a new variable, and `unstored` refuses a preview or a promotion that is missing a variable of its
 //! parent or source.
 
 pub(crate) mod audience;

@@ -99,10 +99,13 @@ impl ComposeConverter {
 
         for project in converter.projects.iter_mut().filter(|project| project.has_name()) {
             if let Some(promotion) = &intent.promotion
-                && project.stored.live().is_none()
+                && (project.stored.live().is_none() || project.stored.recording.is_some())
                 && !project.stored.is_preview()
             {
                 project.stored.unstored.clone_from(&promotion.source_variables);
+                if let Some(released) = &project.stored.recording {
+                    project.stored.unstored.forget_released(released);
+                }
             }
             project.recall_inputs(intent.is_for_names_only, facts)?;
             converter.notices.extend(project.inputs.notices.iter().cloned());

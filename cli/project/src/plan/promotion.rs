@@ -59,7 +59,7 @@ pub struct ImagePromotion {
     pub(super) foreign_inputs: BTreeSet<String>,
     /// The Compose name in the source, if a new project takes that instead of the name of its folder.
     pub(super) project_name: Option<String>,
-    /// What a first promotion needs its own values for.
+    /// What the target needs its own values for.
     pub(super) source_variables: UnstoredVariables,
     start: Option<DeployStart>,
 }
@@ -86,8 +86,7 @@ pub fn decide(
     let project_name = name_from_source(intent, checkout, source, facts)?;
     let source = SourceProject::read(source, intent, checkout, facts)?;
     let released = source.record_of(&source.live)?.unwrap_or_default();
-    let has_env_files = !checkout.compose[0].recording.env_file_flags.is_empty();
-    let source_variables = UnstoredVariables::of_source(&released, has_env_files);
+    let source_variables = UnstoredVariables::of_source(&released);
 
     let mut promotion = ImagePromotion { project_name, source_variables, ..ImagePromotion::default() };
     let intent = &DeployIntent { promotion: Some(promotion.clone()), ..intent.clone() };

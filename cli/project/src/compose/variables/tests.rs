@@ -58,7 +58,7 @@ impl TeamProject {
     fn promoted(&self) -> TeamProject {
         let mut target = TeamProject::new();
         target.stored.namespace = "prod".into();
-        target.stored.unstored = UnstoredVariables::of_source(&self.stored, false);
+        target.stored.unstored = UnstoredVariables::of_source(&self.stored);
         target
     }
 
@@ -866,6 +866,73 @@ fn a_first_promotion_needs_its_own_values_for_the_references_of_the_source() {
             assert_eq!(staging.promoted().apply(&services, &[laptop[0], ("shell", "KEY=prod")]).unwrap(), "");
         }
     }
+}
+
+#[test]
+fn a_first_promotion_checks_references_whatever_supplied_them() {
+    let services = "web: {image: web, environment: ['A=${KEY:-dev}', 'B=${PORT:-1}']}";
+    let own = [("prod.env", "OTHER=1"), ("--env-file", "/shop/prod.env")];
+    let tracked = [(".env", "PORT=80"), ("git", ".env")];
+    let flagged = [("staging.env", "KEY=staging"), ("--env-file", "/shop/staging.env")];
+    for (machine, is_stored) in [(&flagged[..], false), (&tracked, true), (&[("shell", "KEY=staging")], false)] {
+        let mut staging = TeamProject::new();
+        if is_stored {
+            staging.env("KEY=staging").unwrap();
+        }
+        staging.apply(services, machine).unwrap();
+
+        for job in [&[][..], &own, &tracked] {
+            assert_has(staging.promoted().apply(services, job).unwrap_err(), "without KEY, which");
+        }
+    }
+}
+
+#[test]
+fn a_promotion_reports_what_it_loses_with_an_unread_file() {
+    let services = |value: &str| format!("web: {{image: web, environment: ['A=${{KEY}}', 'B={value}']}}");
+    let reason = ".env was not read because staging uses it; --env-file selects it";
+    let mut staging = TeamProject::new();
+    staging.stored.namespace = "staging".into();
+    staging.apply(&services("b"), &[(".env", "KEY=staging")]).unwrap();
+    let promote = |value: &str, file: &str, shell: &str| {
+        staging.promoted().apply(&services(value), &[(".env", file), ("shell", &format!("KEY=prod\n{shell}"))])
+    };
+
+    let error = promote("b", "COMPOSE_PROFILES=worker", "").unwrap_err();
+    assert_has(error.clone(), "would lose COMPOSE_PROFILES");
+    assert_has(error, reason);
+    assert_eq!(promote("b", "COMPOSE_PROFILES=worker", "COMPOSE_PROFILES=worker").unwrap(), "");
+
+    assert_has(promote("${X:?}", "KEY=staging", "").unwrap_err(), reason);
+    assert_eq!(promote("${X:-x}", "KEY=staging\nX=1\nUNUSED=1", "").unwrap(), format!("ignored X: {reason}"));
+}
+
+#[test]
+fn a_promotion_accepts_a_chosen_file_and_a_later_one_still_ignores_that_of_the_source() {
+    let laptop = [(".env", "KEY=staging\nDEBUG=1")];
+    let mut staging = TeamProject::new();
+    staging.apply(DOT_ENV_WEB, &laptop).unwrap();
+
+    let mut prod = staging.promoted();
+    prod.apply(DOT_ENV_WEB, &[(".env", "KEY=prod"), ("--env-file", "/shop/.env")]).unwrap();
+    assert_eq!(prod.secret_of("web"), "KEY=prod");
+
+    let mut prod = staging.promoted();
+    prod.apply(DOT_ENV_WEB, &[(".env", ""), ("--env-file", "/shop/.env")]).unwrap();
+    prod.stored.unstored.forget_released(prod.stored.recording.as_ref().unwrap());
+    assert_has(prod.apply(DOT_ENV_WEB, &laptop).unwrap(), "ignored DEBUG, KEY: .env was not read");
+    assert_eq!(prod.secret_of("web"), "");
+}
+
+#[test]
+fn a_promotion_does_not_suggest_an_empty_value_for_a_required_variable() {
+    let mut staging = TeamProject::new();
+    staging
+        .apply("web: {image: web, environment: ['A=${KEY:?}', 'B=${DEBUG}']}", &[(".env", "KEY=1\nDEBUG=1")])
+        .unwrap();
+
+    let error = staging.promoted().apply("web: {image: web, environment: ['A=${KEY:?}']}", &[]).unwrap_err();
+    assert_has(error, "set KEY=VALUE --project-name shop` (also set DEBUG if they are used here), and promote");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! parent, and the server passes on only their names. A new preview has no release that `judgement` could compare with.
 //!
 //! A first promotion has no such release either, so it is compared with its source. It gets none of the source's values.
+//! A later promotion is compared with its source only in what is new to the target.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,14 +22,14 @@ use super::{
 };
 use crate::{
     ProjectError,
-    compose::{released_services, stored::StoredProject},
+    compose::{recording::ProjectRecording, released_services, stored::StoredProject},
     error::reading,
 };
 
 /// The names by their env file, which references do not have.
 type MissingNames<'a> = BTreeMap<Option<&'a str>, BTreeSet<&'a str>>;
 
-/// The names that the server has written when it created the preview, or those of a first promotion's source.
+/// The names that the server has written when it created the preview, or those of a promotion's source.
 /// This is empty otherwise.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
@@ -39,9 +40,9 @@ pub struct UnstoredVariables {
     files: BTreeMap<String, BTreeSet<String>>,
     /// The names whose `${NAME}` the shell or an untracked file has filled.
     references: BTreeSet<String>,
-    /// The namespace that a first promotion comes from.
+    /// The namespace that a promotion comes from.
     #[serde(skip)]
-    source: Option<String>,
+    pub(crate) source: Option<String>,
 }
 
 impl UnstoredVariables {
@@ -54,15 +55,19 @@ impl UnstoredVariables {
         serde_json::from_str(&text).map_err(reading("the names of the variables of the preview's parent"))
     }
 
-    /// Returns what the source of a promotion has from untracked env files, or has stored in their place.
-    /// `replaces_dot_env` says whether the promotion has `--env-file`.
-    pub(crate) fn of_source(source: &StoredProject, replaces_dot_env: bool) -> UnstoredVariables {
+    /// Returns what the source of a promotion has from anywhere but tracked files.
+    pub(crate) fn of_source(source: &StoredProject) -> UnstoredVariables {
         let Some(recording) = &source.recording else { return UnstoredVariables::default() };
         let services = released_services(source, true);
 
+        let file_values = recording.file_values();
+        let is_tracked = |name: &str| {
+            !source.released_variables.values.contains_key(name)
+                && file_values.get(name).is_some_and(|(path, _)| recording.tracked.contains(path))
+        };
         let used = services.values().flat_map(|service| references(service).into_keys());
         let used = used.filter(|name| *name != HOST_VARIABLE && !recording.environment.contains_key(*name));
-        let mut references = BTreeSet::from_iter(used.map(str::to_owned));
+        let mut references = BTreeSet::from_iter(used.filter(|name| !is_tracked(name)).map(str::to_owned));
 
         // A release from a clone has not read `.env`, because the stored variables replace it.
         let flags = &recording.env_file_flags;
@@ -85,11 +90,29 @@ impl UnstoredVariables {
             files.insert(path.to_owned(), names);
         }
 
-        if replaces_dot_env || !has_dot_env || files.is_empty() {
-            references.clear();
-        }
+        // The shell's values belong to no file. A promotion compares the inputs of images separately.
+        let settings = services.values().flat_map(|service| &service.settings);
+        let used = settings.filter(|(place, _)| !is_of_build(place, true)).flat_map(|(_, it)| &it.references);
+        references.extend(used.map(|(name, _)| name.clone()).filter(|name| recording.environment.contains_key(name)));
+
         let directory = recording.directory.clone();
         UnstoredVariables { directory, files, references, source: Some(source.namespace.clone()) }
+    }
+
+    /// Leaves out what the live release of a promotion's target has settled, and the files that it has values from.
+    pub(crate) fn forget_released(&mut self, released: &ProjectRecording) {
+        self.references.retain(|name| !released.used.contains(name));
+
+        let directory = Path::new(&self.directory);
+        self.files.retain(|path, names| {
+            let file = env_file_key(directory, &directory.join(path));
+            let Some((_, text)) = released.env_files.iter().find(|(own, _)| released.file_key(own) == file) else {
+                return true;
+            };
+            names.clear();
+            // A release records an absent file as empty.
+            text.is_empty()
+        });
     }
 
     /// Returns whether a preview needs a name from the machine that deploys it.
@@ -98,7 +121,7 @@ impl UnstoredVariables {
             && (self.references.contains(name) || self.files.values().any(|names| names.contains(name)))
     }
 
-    /// Returns whether the source of a first promotion uses this untracked env file.
+    /// Returns whether the source of a promotion uses this untracked env file.
     pub fn is_of_source(&self, file: &str) -> bool {
         self.source.is_some() && self.of_file(file).is_some()
     }
@@ -110,8 +133,13 @@ impl UnstoredVariables {
         files.find(|(path, _)| env_file_key(directory, &directory.join(path)) == file).map(|(_, names)| names)
     }
 
-    /// Refuses services that are missing one of the variables.
-    pub fn check(&self, services: &VariablesByService, namespace: &str, project: &str) -> Result<(), ProjectError> {
+    /// Refuses services that are missing one of the variables. A promotion accepts a file that `is_chosen` as it is.
+    pub fn check(
+        &self,
+        services: &VariablesByService,
+        target: &StoredProject,
+        is_chosen: &dyn Fn(&str) -> bool,
+    ) -> Result<(), ProjectError> {
         let mut missing = MissingNames::new();
         let built_images = Vec::from_iter(services.values().filter(|service| service.is_built).map(image_of));
         for service in services.values() {
@@ -120,6 +148,10 @@ impl UnstoredVariables {
                 missing.entry(None).or_default().insert(name);
             }
             for (index, file) in service.env_files.iter().enumerate() {
+                if self.is_of_source(file) && is_chosen(file) {
+                    continue;
+                }
+
                 // In the parent, this file overrides the earlier ones.
                 let is_earlier = |other: &String| other != file && service.env_files[..index].contains(other);
                 for name in self.of_file(file).into_iter().flatten() {
@@ -133,10 +165,10 @@ impl UnstoredVariables {
         if missing.is_empty() {
             return Ok(());
         }
-        Err(self.refusal(missing, namespace, project))
+        Err(self.refusal(missing, target, " (a value may be empty)"))
     }
 
-    /// Refuses a first promotion whose files cannot be read without `${NAME:?}`. Its services are unknown, so this lists
+    /// Refuses a promotion whose files cannot be read without `${NAME:?}`. Its services are unknown, so this lists
     /// all references of the source that `is_set` denies.
     pub(crate) fn explain_required(
         &self,
@@ -144,12 +176,21 @@ impl UnstoredVariables {
         target: &StoredProject,
         is_set: &dyn Fn(&str) -> bool,
     ) -> Option<ProjectError> {
-        let unset = BTreeSet::from_iter(self.references.iter().map(String::as_str).filter(|name| !is_set(name)));
-        let is_cause = self.source.is_some() && unset.contains(name);
-        is_cause.then(|| self.refusal([(None, unset)].into(), &target.namespace, &target.name))
+        if self.source.is_none() || !self.references.contains(name) || is_set(name) {
+            return None;
+        }
+
+        let others = self.references.iter().map(String::as_str).filter(|other| *other != name && !is_set(other));
+        let mut remark = Vec::from_iter(others).join(", ");
+        if !remark.is_empty() {
+            remark = format!(" (also set {remark} if they are used here)");
+        }
+        Some(self.refusal([(None, [name].into())].into(), target, &remark))
     }
 
-    fn refusal(&self, missing: MissingNames<'_>, namespace: &str, project: &str) -> ProjectError {
+    /// `remark` follows the commands in the hint for a promotion.
+    fn refusal(&self, missing: MissingNames<'_>, target: &StoredProject, remark: &str) -> ProjectError {
+        let StoredProject { namespace, name: project, .. } = target;
         let mut commands = Vec::new();
         for (file, names) in &missing {
             let values = String::from_iter(names.iter().map(|name| format!(" {name}=VALUE")));
@@ -161,10 +202,8 @@ impl UnstoredVariables {
         let commands = commands.join(" and ");
         if let Some(source) = &self.source {
             let message = format!("{project} would run in {namespace} without {names}, which it has in {source}");
-            return ProjectError::new(message).hint(format!(
-                "nothing was applied; run {commands} (a value may be empty), and promote again. A first promotion \
-                 reads an untracked env file that {source} uses too only with --env-file"
-            ));
+            let hint = format!("nothing was applied; run {commands}{remark}, and promote again");
+            return ProjectError::new(message).hint(hint);
         }
 
         let message = format!("the preview would run without {names}, which its parent uses but has not stored");
@@ -179,14 +218,18 @@ fn image_of(service: &ServiceVariables) -> Option<&str> {
     service.settings.get(&SettingPlace::Image)?.value.as_deref()
 }
 
+fn is_of_build(place: &SettingPlace, is_built: bool) -> bool {
+    match place {
+        SettingPlace::Environment(_) => false,
+        SettingPlace::Image => is_built,
+        SettingPlace::Other(path) => path.split('.').next() == Some("build"),
+    }
+}
+
 /// Returns the variables that a service uses, and that are not set. A build may use the default of a variable.
 fn unset_references(service: &ServiceVariables, is_built: bool) -> impl Iterator<Item = &String> {
     let of_settings = service.settings.iter().flat_map(move |(place, setting)| {
-        let is_of_build = match place {
-            SettingPlace::Environment(_) => false,
-            SettingPlace::Image => is_built,
-            SettingPlace::Other(path) => path.split('.').next() == Some("build"),
-        };
+        let is_of_build = is_of_build(place, is_built);
         let unset = setting.references.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
         unset.filter(move |name| !(is_of_build && setting.optional.contains(name)))
     });

@@ -417,12 +417,17 @@ fn a_viewer_of_the_source_is_not_told_that_a_clone_has_no_release() {
 }
 
 #[test]
-fn only_a_first_promotion_ignores_the_env_file_of_the_source() {
+fn a_promotion_ignores_the_env_file_of_the_source_unless_the_target_has_read_it() {
     let mut laptop = files("/laptop", "web: {build: ., image: web, env_file: .env}", None);
     laptop.env_files.insert(".env".into(), "KEY=staging".into());
     let mut cluster = Cluster::default();
     cluster.build("staging", "a", &[pin("web", '1')], laptop.clone());
-    assert_eq!(cluster.outcome("a", laptop.clone()), "app would run in shop without KEY, which it has in staging");
+    let refusal = "app would run in shop without KEY, which it has in staging\n\
+                   note: ignored KEY: .env was not read because staging uses it; --env-file selects it";
+    assert_eq!(cluster.outcome("a", laptop.clone()), refusal);
+
+    cluster.build("shop", "a", &[pin("web", '1')], files("/ci", PLAIN, None));
+    assert_eq!(cluster.outcome("a", laptop.clone()), refusal);
 
     cluster.build("shop", "a", &[pin("web", '1')], laptop.clone());
     assert_eq!(cluster.outcome("a", laptop), "");
