@@ -254,10 +254,12 @@ impl ProjectInput {
         // The judgement comes first, because a lost value can also make the conversion fail, and explains why.
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
         let next = service_variables(&project, &host);
-        let warnings = [self.inputs.notices.clone(), host.warnings(true)].concat();
+        let notes = |is_variable_missing| [self.inputs.notices.clone(), host.warnings(is_variable_missing)].concat();
+        let (warnings, missing_variable_notes) = (notes(false), notes(true));
         let report = match next {
             Ok(next) if !is_lenient => {
-                host.check_unstored(&next).and_then(|()| self.report(&running, &next, machine, &host.into_recording()))
+                host.check_unstored(&next).map_err(|error| with_notes(vec![error], &missing_variable_notes))?;
+                self.report(&running, &next, machine, &host.into_recording())
             }
             // The conversion reports this error with all the others.
             _ => Ok(VariableReport::default()),
@@ -268,8 +270,11 @@ impl ProjectInput {
         }
 
         let host = ProjectHost::new(machine, &self.stored, &self.recording, purpose);
-        let converted = copepod_compose::convert(&project, &host)
-            .map_err(|errors| with_notes(errors.iter().map(|error| self.explained(error)).collect(), &warnings))?;
+        let converted = copepod_compose::convert(&project, &host).map_err(|errors| {
+            let is_variable_missing = errors.iter().any(|error| error.missing_variable().is_some());
+            let notes = if is_variable_missing { &missing_variable_notes } else { &warnings };
+            with_notes(errors.iter().map(|error| self.explained(error)).collect(), notes)
+        })?;
         report.warnings.extend(host.warnings(false));
         Ok((converted, host.into_recording(), report))
     }

@@ -24,11 +24,10 @@ use super::{
     variables::{
         judgement::RunningVariables,
         stored::{DOT_ENV, StoredVariables, VariableValues},
+        unstored::PROFILES,
     },
 };
 use crate::ProjectError;
-
-const PROFILES: &str = "COMPOSE_PROFILES";
 
 #[derive(Clone, Copy)]
 pub enum HostPurpose<'a> {
@@ -88,9 +87,9 @@ impl<'a> ProjectHost<'a> {
         }
     }
 
-    /// Returns warnings about the local and stored values that have no effect. With `is_for_error`, they also
-    /// report an unread file whose names are not used.
-    pub fn warnings(&self, is_for_error: bool) -> Vec<String> {
+    /// Returns warnings about the local and stored values that have no effect. With `is_variable_missing`, they
+    /// also report an unread file whose names are not used.
+    pub fn warnings(&self, is_variable_missing: bool) -> Vec<String> {
         let recording = self.recording.borrow();
 
         let mut warnings = Vec::new();
@@ -125,10 +124,13 @@ impl<'a> ProjectHost<'a> {
             let names = Vec::from_iter(names.iter().filter(is_lost).map(String::as_str)).join(", ");
 
             let source = self.project.unstored.source.as_deref().unwrap_or_default();
-            let reason = format!("{file} was not read because {source} uses it; --env-file selects it");
+            let target = &self.project.namespace;
+            let reason = format!(
+                "{file} was not read because {source} uses it; if it has {target}'s values, pass it with --env-file"
+            );
             if !names.is_empty() {
                 warnings.push(format!("ignored {names}: {reason}"));
-            } else if is_for_error {
+            } else if is_variable_missing {
                 warnings.push(reason);
             }
         }
@@ -152,7 +154,8 @@ impl<'a> ProjectHost<'a> {
 
         // The other `COMPOSE_*` settings take effect before this host exists. A later release inherits its profiles.
         let recording = self.recording.borrow();
-        if self.unread.borrow().get(DOT_ENV).is_some_and(|names| names.contains(PROFILES))
+        if self.project.unstored.has_profiles
+            && self.unread.borrow().get(DOT_ENV).is_some_and(|names| names.contains(PROFILES))
             && self.project.recording.is_none()
             && recording.env_file_flags.is_empty()
             && recording.profiles.is_empty()

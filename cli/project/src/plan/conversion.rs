@@ -17,7 +17,10 @@ use super::{DeployIntent, apply_set, clues, salts, selection::select_project};
 use crate::{
     Decided, ProjectError, Undecided,
     checkout::ProjectCheckout,
-    compose::{ConversionSettings, ProjectInput, recording::ProjectRecording, variables::report::VariableReport},
+    compose::{
+        ConversionSettings, ProjectInput, recording::ProjectRecording, variables::report::VariableReport,
+        variables::unstored::UnstoredVariables,
+    },
     facts::{ProjectFacts, together},
     images::{ImageDigests, pushes},
     manifest::{ManifestPosition, ObjectManifest},
@@ -103,9 +106,7 @@ impl ComposeConverter {
                 && !project.stored.is_preview()
             {
                 project.stored.unstored.clone_from(&promotion.source_variables);
-                if let Some(released) = &project.stored.recording {
-                    project.stored.unstored.forget_released(released);
-                }
+                UnstoredVariables::forget_released(&mut project.stored);
             }
             project.recall_inputs(intent.is_for_names_only, facts)?;
             converter.notices.extend(project.inputs.notices.iter().cloned());

@@ -890,10 +890,10 @@ fn a_first_promotion_checks_references_whatever_supplied_them() {
 #[test]
 fn a_promotion_reports_what_it_loses_with_an_unread_file() {
     let services = |value: &str| format!("web: {{image: web, environment: ['A=${{KEY}}', 'B={value}']}}");
-    let reason = ".env was not read because staging uses it; --env-file selects it";
+    let reason = ".env was not read because staging uses it; if it has prod's values, pass it with --env-file";
     let mut staging = TeamProject::new();
     staging.stored.namespace = "staging".into();
-    staging.apply(&services("b"), &[(".env", "KEY=staging")]).unwrap();
+    staging.apply(&services("b"), &[(".env", "KEY=staging\nCOMPOSE_PROFILES=worker")]).unwrap();
     let promote = |value: &str, file: &str, shell: &str| {
         staging.promoted().apply(&services(value), &[(".env", file), ("shell", &format!("KEY=prod\n{shell}"))])
     };
@@ -902,6 +902,9 @@ fn a_promotion_reports_what_it_loses_with_an_unread_file() {
     assert_has(error.clone(), "would lose COMPOSE_PROFILES");
     assert_has(error, reason);
     assert_eq!(promote("b", "COMPOSE_PROFILES=worker", "COMPOSE_PROFILES=worker").unwrap(), "");
+
+    let unrelated = staging.promoted().apply("web: {image: web, ports: [x]}", &[(".env", "KEY=staging")]).unwrap_err();
+    assert!(!unrelated.contains("was not read"), "{unrelated}");
 
     assert_has(promote("${X:?}", "KEY=staging", "").unwrap_err(), reason);
     assert_eq!(promote("${X:-x}", "KEY=staging\nX=1\nUNUSED=1", "").unwrap(), format!("ignored X: {reason}"));
@@ -919,9 +922,64 @@ fn a_promotion_accepts_a_chosen_file_and_a_later_one_still_ignores_that_of_the_s
 
     let mut prod = staging.promoted();
     prod.apply(DOT_ENV_WEB, &[(".env", ""), ("--env-file", "/shop/.env")]).unwrap();
-    prod.stored.unstored.forget_released(prod.stored.recording.as_ref().unwrap());
+    UnstoredVariables::forget_released(&mut prod.stored);
     assert_has(prod.apply(DOT_ENV_WEB, &laptop).unwrap(), "ignored DEBUG, KEY: .env was not read");
     assert_eq!(prod.secret_of("web"), "");
+}
+
+#[test]
+fn a_later_promotion_needs_no_optional_file_or_reference_of_the_source() {
+    let optional_file = "web: {image: web, env_file: [{path: .env.local, required: false}]}";
+    let reference = "web: {image: web, environment: ['A=${DEBUG:-0}']}";
+    for (before, after, file, expected) in
+        [(optional_file, optional_file, ".env.local", ""), ("web: {image: web}", reference, ".env", "A=0")]
+    {
+        let laptop = [(file, "DEBUG=1")];
+        let mut staging = TeamProject::new();
+        staging.apply(after, &laptop).unwrap();
+        assert_has(staging.promoted().apply(after, &[]).unwrap_err(), "without DEBUG,");
+
+        for machine in [&laptop[..], &[]] {
+            let mut prod = TeamProject::new();
+            prod.apply(before, &[]).unwrap();
+            prod.stored.unstored = UnstoredVariables::of_source(&staging.stored);
+            UnstoredVariables::forget_released(&mut prod.stored);
+
+            if after == reference {
+                assert_has(prod.apply(&reference.replace(":-0", ""), machine).unwrap_err(), "without DEBUG,");
+            }
+            prod.apply(after, machine).unwrap();
+            assert_eq!(prod.secret_of("web"), expected);
+        }
+    }
+}
+
+#[test]
+fn a_promotion_does_not_need_profiles_that_the_source_never_used() {
+    let services = "web: {image: web, environment: ['A=${KEY}']}";
+    let mut staging = TeamProject::new();
+    staging.apply(services, &[(".env", "KEY=staging")]).unwrap();
+
+    staging.promoted().apply(services, &[(".env", "COMPOSE_PROFILES=dev"), ("shell", "KEY=prod")]).unwrap();
+}
+
+#[test]
+fn a_promotion_suggests_export_for_a_variable_of_the_shell() {
+    let services = "web: {image: web, environment: ['A=${GIT_SHA:-dev}', 'B=${KEY}']}";
+    let mut staging = TeamProject::new();
+    staging.apply(services, &[(".env", "KEY=staging"), ("shell", "GIT_SHA=abc")]).unwrap();
+
+    let hint = "run `export GIT_SHA=VALUE` and `copepod -n prod env set KEY=VALUE --project-name shop`";
+    assert_has(staging.promoted().apply(services, &[]).unwrap_err(), hint);
+}
+
+#[test]
+fn a_promotion_does_not_need_the_empty_values_of_the_source() {
+    let services = "web: {image: web, env_file: web.env, environment: ['A=${FILE:-a}', 'B=${SHELL:-b}']}";
+    let mut staging = TeamProject::new();
+    staging.apply(services, &[(".env", "FILE="), ("web.env", "LINE="), ("shell", "SHELL=")]).unwrap();
+
+    assert_eq!(staging.promoted().apply(services, &[]).unwrap(), "");
 }
 
 #[test]

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use copepod_api::{previews::HOST_VARIABLE, releases::VARIABLES_PREFIX};
@@ -22,9 +22,11 @@ use super::{
 };
 use crate::{
     ProjectError,
-    compose::{recording::ProjectRecording, released_services, stored::StoredProject},
+    compose::{released_services, stored::StoredProject},
     error::reading,
 };
+
+pub(crate) const PROFILES: &str = "COMPOSE_PROFILES";
 
 /// The names by their env file, which references do not have.
 type MissingNames<'a> = BTreeMap<Option<&'a str>, BTreeSet<&'a str>>;
@@ -43,6 +45,12 @@ pub struct UnstoredVariables {
     /// The namespace that a promotion comes from.
     #[serde(skip)]
     pub(crate) source: Option<String>,
+    /// The references that the source has from the shell.
+    #[serde(skip)]
+    exported: BTreeSet<String>,
+    /// Whether the source's recorded `.env` selects profiles.
+    #[serde(skip)]
+    pub(crate) has_profiles: bool,
 }
 
 impl UnstoredVariables {
@@ -55,7 +63,7 @@ impl UnstoredVariables {
         serde_json::from_str(&text).map_err(reading("the names of the variables of the preview's parent"))
     }
 
-    /// Returns what the source of a promotion has from anywhere but tracked files.
+    /// Returns what the source of a promotion has from anywhere but tracked files. Empty values are left out.
     pub(crate) fn of_source(source: &StoredProject) -> UnstoredVariables {
         let Some(recording) = &source.recording else { return UnstoredVariables::default() };
         let services = released_services(source, true);
@@ -65,14 +73,17 @@ impl UnstoredVariables {
             !source.released_variables.values.contains_key(name)
                 && file_values.get(name).is_some_and(|(path, _)| recording.tracked.contains(path))
         };
-        let used = services.values().flat_map(|service| references(service).into_keys());
-        let used = used.filter(|name| *name != HOST_VARIABLE && !recording.environment.contains_key(*name));
-        let mut references = BTreeSet::from_iter(used.filter(|name| !is_tracked(name)).map(str::to_owned));
+        let mut used = BTreeMap::from_iter(services.values().flat_map(references));
+        used.retain(|name, _| {
+            *name != HOST_VARIABLE && !recording.environment.contains_key(*name) && !is_tracked(name)
+        });
+        let filled = used.iter().filter(|(_, value)| !value.is_empty());
+        let mut references = BTreeSet::from_iter(filled.map(|(name, _)| (*name).to_owned()));
 
         // A release from a clone has not read `.env`, because the stored variables replace it.
         let flags = &recording.env_file_flags;
         let has_dot_env = flags.is_empty() || flags.iter().any(|flag| recording.file_key(flag) == DOT_ENV);
-        let implicit = (has_dot_env && !references.is_empty()).then_some(DOT_ENV);
+        let implicit = (has_dot_env && !used.is_empty()).then_some(DOT_ENV);
         let paths = recording.env_files.keys().map(String::as_str).chain(implicit);
 
         let mut files = BTreeMap::new();
@@ -83,6 +94,7 @@ impl UnstoredVariables {
             for (place, setting) in services.values().flat_map(|service| &service.settings) {
                 if let SettingPlace::Environment(name) = place
                     && setting.env_file.as_ref() == Some(&file)
+                    && setting.value.as_deref() != Some("")
                 {
                     names.insert(name.clone());
                 }
@@ -93,19 +105,34 @@ impl UnstoredVariables {
         // The shell's values belong to no file. A promotion compares the inputs of images separately.
         let settings = services.values().flat_map(|service| &service.settings);
         let used = settings.filter(|(place, _)| !is_of_build(place, true)).flat_map(|(_, it)| &it.references);
-        references.extend(used.map(|(name, _)| name.clone()).filter(|name| recording.environment.contains_key(name)));
+        let is_exported = |name: &String| recording.environment.get(name).is_some_and(|value| !value.is_empty());
+        let exported = BTreeSet::from_iter(used.map(|(name, _)| name.clone()).filter(is_exported));
+        references.extend(exported.iter().cloned());
+
+        let profiles = file_values.get(PROFILES);
+        let has_profiles =
+            profiles.is_some_and(|(path, value)| recording.file_key(path) == DOT_ENV && !value.is_empty());
 
         let directory = recording.directory.clone();
-        UnstoredVariables { directory, files, references, source: Some(source.namespace.clone()) }
+        UnstoredVariables {
+            directory,
+            files,
+            references,
+            source: Some(source.namespace.clone()),
+            exported,
+            has_profiles,
+        }
     }
 
     /// Leaves out what the live release of a promotion's target has settled, and the files that it has values from.
-    pub(crate) fn forget_released(&mut self, released: &ProjectRecording) {
-        self.references.retain(|name| !released.used.contains(name));
+    pub(crate) fn forget_released(target: &mut StoredProject) {
+        let Some(released) = &target.recording else { return };
+        target.unstored.references.retain(|name| !released.used.contains(name));
 
-        let directory = Path::new(&self.directory);
-        self.files.retain(|path, names| {
-            let file = env_file_key(directory, &directory.join(path));
+        let directory = PathBuf::from(&target.unstored.directory);
+        let key = |path: &str| env_file_key(&directory, &directory.join(path));
+        target.unstored.files.retain(|path, names| {
+            let file = key(path);
             let Some((_, text)) = released.env_files.iter().find(|(own, _)| released.file_key(own) == file) else {
                 return true;
             };
@@ -113,6 +140,14 @@ impl UnstoredVariables {
             // A release records an absent file as empty.
             text.is_empty()
         });
+
+        // A release does not record an absent optional file. The replay lists it, because the source's files count as empty.
+        let services = released_services(target, false);
+        for (path, names) in &mut target.unstored.files {
+            if services.values().any(|service| service.env_files.contains(&key(path))) {
+                names.clear();
+            }
+        }
     }
 
     /// Returns whether a preview needs a name from the machine that deploys it.
@@ -140,11 +175,14 @@ impl UnstoredVariables {
         target: &StoredProject,
         is_chosen: &dyn Fn(&str) -> bool,
     ) -> Result<(), ProjectError> {
+        let is_later_promotion = self.source.is_some() && target.recording.is_some();
+
         let mut missing = MissingNames::new();
         let built_images = Vec::from_iter(services.values().filter(|service| service.is_built).map(image_of));
         for service in services.values() {
             let is_built = built_images.contains(&image_of(service));
-            for name in unset_references(service, is_built).filter(|name| self.references.contains(*name)) {
+            let unset = unset_references(service, is_built, is_later_promotion);
+            for name in unset.filter(|name| self.references.contains(*name)) {
                 missing.entry(None).or_default().insert(name);
             }
             for (index, file) in service.env_files.iter().enumerate() {
@@ -193,9 +231,20 @@ impl UnstoredVariables {
         let StoredProject { namespace, name: project, .. } = target;
         let mut commands = Vec::new();
         for (file, names) in &missing {
-            let values = String::from_iter(names.iter().map(|name| format!(" {name}=VALUE")));
-            let target = file.map(|file| format!(" --for {file}")).unwrap_or_default();
-            commands.push(format!("`copepod -n {namespace} env set{values}{target} --project-name {project}`"));
+            // A stored value would win over the shell in every later promotion.
+            let (mut exported, mut stored) = (String::new(), String::new());
+            for name in names {
+                let values = if file.is_none() && self.exported.contains(*name) { &mut exported } else { &mut stored };
+                values.push_str(&format!(" {name}=VALUE"));
+            }
+
+            if !exported.is_empty() {
+                commands.push(format!("`export{exported}`"));
+            }
+            if !stored.is_empty() {
+                let target = file.map(|file| format!(" --for {file}")).unwrap_or_default();
+                commands.push(format!("`copepod -n {namespace} env set{stored}{target} --project-name {project}`"));
+            }
         }
 
         let names = Vec::from_iter(BTreeSet::from_iter(missing.into_values().flatten())).join(", ");
@@ -226,12 +275,17 @@ fn is_of_build(place: &SettingPlace, is_built: bool) -> bool {
     }
 }
 
-/// Returns the variables that a service uses, and that are not set. A build may use the default of a variable.
-fn unset_references(service: &ServiceVariables, is_built: bool) -> impl Iterator<Item = &String> {
+/// Returns the variables that a service uses, and that are not set. A build may use the default of a variable,
+/// and with `allows_defaults` every setting may.
+fn unset_references(
+    service: &ServiceVariables,
+    is_built: bool,
+    allows_defaults: bool,
+) -> impl Iterator<Item = &String> {
     let of_settings = service.settings.iter().flat_map(move |(place, setting)| {
-        let is_of_build = is_of_build(place, is_built);
+        let allows_default = allows_defaults || is_of_build(place, is_built);
         let unset = setting.references.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name);
-        unset.filter(move |name| !(is_of_build && setting.optional.contains(name)))
+        unset.filter(move |name| !(allows_default && setting.optional.contains(name)))
     });
     of_settings.chain(&service.unset_build_arguments)
 }

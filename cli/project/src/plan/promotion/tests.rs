@@ -423,7 +423,7 @@ fn a_promotion_ignores_the_env_file_of_the_source_unless_the_target_has_read_it(
     let mut cluster = Cluster::default();
     cluster.build("staging", "a", &[pin("web", '1')], laptop.clone());
     let refusal = "app would run in shop without KEY, which it has in staging\n\
-                   note: ignored KEY: .env was not read because staging uses it; --env-file selects it";
+                   note: ignored KEY: .env was not read because staging uses it; if it has shop's values, pass it with --env-file";
     assert_eq!(cluster.outcome("a", laptop.clone()), refusal);
 
     cluster.build("shop", "a", &[pin("web", '1')], files("/ci", PLAIN, None));
