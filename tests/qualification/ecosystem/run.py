@@ -5,6 +5,7 @@ import os
 import re
 import secrets
 import subprocess
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -29,6 +30,8 @@ PROGRAMS = [
 ]
 # Most of a trial is waiting.
 PROGRAMS_AT_ONCE = 6
+# Nodes abort the connections to a machine that has been silent for 15 s, and probe it every 2 s.
+ABORT_SECONDS = 20
 
 
 @dataclass
@@ -121,11 +124,14 @@ def switch_leader_off(home: Site) -> str:
     leader = servers(home.lab, "leader")[0]
     talk_to(home, servers(home.lab, "voter")[0])
     home.lab.run("lab", "stop", leader)
+    aborted = time.monotonic() + ABORT_SECONDS
     written = json.dumps(resource("v1", "ConfigMap", "written"))
     expect("configmap/written", lambda: home.copepod("apply", "--filename=-", text=written))
     # Until then some new connections from pods fail, and not every client library tries again.
     address = home.lab.addresses()[leader]
     wait_for(f"{leader} to leave the Service kubernetes", lambda: address not in ready_api_addresses(home))
+    # Gatekeeper denies any write that it is reviewing when its connection to the API is aborted.
+    time.sleep(max(0, aborted - time.monotonic()))
     return leader
 
 
