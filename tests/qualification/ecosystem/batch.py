@@ -96,8 +96,9 @@ def kueue(site: Site, word: str) -> None:
 
 
 def uninstall_kueue(site: Site) -> None:
-    """The queue has a finalizer, so it goes while Kueue runs."""
-    site.run(site.lab.copepod, "delete", "clusterqueue/small", "resourceflavor/any", "--ignore-not-found")
+    """The queue has a finalizer, so it goes while Kueue runs. An earlier attempt may have removed its kind."""
+    if site.copepod("get", "crd/clusterqueues.kueue.x-k8s.io", "--ignore-not-found", "--output=name"):
+        site.run(site.lab.copepod, "delete", "clusterqueue/small", "resourceflavor/any", "--ignore-not-found")
     site.uninstall_chart()
 
 
