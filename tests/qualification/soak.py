@@ -22,6 +22,9 @@ MINUTES = 150
 # Far below the defaults, so that the soak reaches them.
 SETTINGS = "server:\n  auditLogSize: 16Mi\n  historySize: 16Mi\n"
 
+# The logs of deleted pods and of requests have limits of their own, which the soak is too short to reach.
+KEPT_LOGS = ("kept-logs", "request-logs")
+
 # Memory and disk are in MiB. RSS is only reported, because it includes code, which the kernel maps and reclaims at will.
 BOUNDS: dict[tuple[str, str], int | None] = {
     ("server", "RSS"): None,
@@ -32,6 +35,7 @@ BOUNDS: dict[tuple[str, str], int | None] = {
     ("agent", "anonymous memory"): 20,
     ("agent", "descriptors"): 64,
     ("agent", "disk"): 16,
+    ("agent", "kept logs"): None,
     ("gateway", "RSS"): None,
     ("gateway", "anonymous memory"): 8,
     ("gateway", "descriptors"): 64,
@@ -132,17 +136,23 @@ def start(lab: Lab, work: Path, activity: Activity) -> None:
     activity.every(20, "rounds of logs, exec, alerts and history", look)
 
 
+def disk_mib(*directories: Path) -> float:
+    # It complains of files that are deleted meanwhile, and still prints the sum.
+    du = subprocess.run(["du", "-skx", *directories], capture_output=True, text=True)
+    return sum(int(line.split()[0]) for line in du.stdout.splitlines()) / 1024
+
+
 def sample(lab: Lab) -> Sample:
-    """What each process uses now, by `MACHINE ROLE`. The disk is that of its data directory."""
+    """What each process uses now, by `MACHINE ROLE`. The disk is that of its data directory, without the kept logs."""
     found = {}
     for process in lab.processes():
         used = {"pid": process.pid, "RSS": process.kib("VmRSS") / 1024}
         used["anonymous memory"] = process.kib("RssAnon") / 1024
         used["descriptors"] = len(os.listdir(f"/proc/{process.pid}/fd"))
         if process.role in ("server", "agent"):
-            # It complains of files that are deleted meanwhile, and still prints the sum.
-            du = subprocess.run(["du", "-skx", lab.directory / process.machine], capture_output=True, text=True)
-            used["disk"] = int(du.stdout.split()[0]) / 1024
+            data = lab.directory / process.machine
+            used["kept logs"] = disk_mib(*(data / name for name in KEPT_LOGS))
+            used["disk"] = disk_mib(data) - used["kept logs"]
         found[f"{process.machine} {process.role}"] = used
     return found
 
