@@ -137,7 +137,7 @@ def start(lab: Lab, work: Path, activity: Activity) -> None:
 
 
 def disk_mib(*directories: Path) -> float:
-    # It complains of files that are deleted meanwhile, and still prints the sum.
+    # `du` complains of files that are deleted meanwhile, and still prints the sum.
     du = subprocess.run(["du", "-skx", *directories], capture_output=True, text=True)
     return sum(int(line.split()[0]) for line in du.stdout.splitlines()) / 1024
 
